@@ -4,9 +4,15 @@
  * (net/core/sock.c, sk_getsockopt); others answer EOPNOTSUPP. criu 4.1 asks every socket for
  * them (criu/sockets.c, dump_socket_opts) and then can't dump a TCP socket at all. Where they do
  * not exist they are off.
+ *
+ * No criu knows Multipath TCP: see mptcp.h.
  */
 #define _GNU_SOURCE
+#include "env.h"
+#include "mptcp.h"
+
 #include <errno.h>
+#include <netinet/in.h>
 #include <string.h>
 #include <sys/socket.h>
 #include <sys/syscall.h>
@@ -16,8 +22,13 @@ __attribute__((visibility("default"))) int getsockopt(int fd, int level, int opt
 {
 	int saved = errno;
 
-	if (!syscall(SYS_getsockopt, fd, level, option, value, size))
+	if (!syscall(SYS_getsockopt, fd, level, option, value, size)) {
+		if (level == SOL_SOCKET && option == SO_PROTOCOL && *size == sizeof(int) && cw_active() && cw_passes_for_tcp(fd))
+			*(int *)value = IPPROTO_TCP;
 		return 0;
+	}
+	if (errno == EOPNOTSUPP && level != SOL_SOCKET && cw_active() && cw_passes_for_tcp(fd))
+		return cw_tcp_default(fd, level, option, value, size);
 	if (errno != EOPNOTSUPP || level != SOL_SOCKET || (option != SO_PASSCRED && option != SO_PASSSEC))
 		return -1;
 	memset(value, 0, *size);

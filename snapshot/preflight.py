@@ -9,30 +9,20 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import carried_files, linked_files, procfs, room, surroundings
+from cw_snapshot.snapshot import carried_files, linked_files, procfs, room, socket_findings, surroundings
 from cw_snapshot.snapshot.criu_binary import Criu
 from cw_snapshot.snapshot.findings import Finding, Severity, together
 from cw_snapshot.snapshot.gpu_backend import AmdBackend, Needs
 from cw_snapshot.snapshot.pagemap import Pagemap, scan_finds_guards
 from cw_snapshot.snapshot.predict import JobFacts
-from cw_snapshot.snapshot.procfs import Descriptor, Mapping, ProcessGoneError
-from cw_snapshot.snapshot.socket_peers import (
-    SOCK_STREAM,
-    tcp_connections,
-    tcp_to_outside,
-    unix_peers,
-    unix_sockets,
-)
-from cw_snapshot.snapshot.tree import SHADOW_COMM, Member, Tree
+from cw_snapshot.snapshot.process_facts import ProcessFacts as ProcessFacts
+from cw_snapshot.snapshot.process_facts import gather as gather
+from cw_snapshot.snapshot.procfs import ProcessGoneError
+from cw_snapshot.snapshot.tree import SHADOW_COMM, Tree
 
-_MOST_CONNECTIONS = 640
-"""criu holds a descriptor of every connected TCP socket and up to 252 more while it fetches them
-(criu/parasite-syscall.c), and libnftables calls select(2), which aborts at descriptor 1024: criu would
-die in the middle of the dump, and the job with it. 600 were dumped, with 800 criu died."""
 _PLAIN_DEVICES = {"null", "zero", "full", "random", "urandom", "kmsg", "tty", "ptmx"}
 """Character devices of /dev that criu dumps by path."""
 
@@ -64,45 +54,6 @@ class PreflightRefusedError(CwError):
         self.findings = list(findings)
 
 
-@dataclass(frozen=True, slots=True)
-class ProcessFacts:
-    """What preflight looks at, of one process."""
-
-    member: Member
-    comm: str
-    status: dict[str, str]
-    descriptors: list[Descriptor]
-    mappings: list[Mapping]
-    own_ipc: bool
-    """It lives in another ipc namespace than we do."""
-
-    @property
-    def files(self) -> list[str]:
-        """Paths of all that is open or mapped."""
-        return [d.target for d in self.descriptors] + [m.name for m in self.mappings]
-
-
-def gather(tree: Tree) -> list[ProcessFacts]:
-    """Read the facts of every living process of a tree. One that ends meanwhile is left out."""
-    facts = []
-    our_ipc = procfs.namespace(os.getpid(), "ipc")
-    for member in tree.living:
-        try:
-            facts.append(
-                ProcessFacts(
-                    member,
-                    procfs.read_stat(member.pid).comm,
-                    procfs.status(member.pid),
-                    procfs.descriptors(member.pid),
-                    procfs.mappings(member.pid),
-                    procfs.namespace(member.pid, "ipc") != our_ipc,
-                )
-            )
-        except (ProcessGoneError, PermissionError):
-            continue
-    return facts
-
-
 def inspect(
     tree: Tree, facts: Sequence[ProcessFacts], criu: Criu, job: JobFacts, *, goes_on: bool = True
 ) -> list[Finding]:
@@ -117,8 +68,7 @@ def inspect(
     findings += [finding for one in facts for finding in _about_process(one, criu)]
     findings += surroundings.findings(tree)
     findings += _about_orphans(tree)
-    findings += _about_connections(tree, facts)
-    findings += _about_users(facts)
+    findings += socket_findings.findings(tree, facts)
     findings += room.findings(tree, job, goes_on=goes_on)
     return sorted(findings, key=lambda f: -f.severity)
 
@@ -128,7 +78,7 @@ def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
 
 
 def _about_process(one: ProcessFacts, criu: Criu) -> Iterator[Finding]:
-    who = f"pid {one.member.pid} ({one.comm})"
+    who = one.who
     for descriptor in one.descriptors:
         yield from _about_target(descriptor.target, f"{who} fd {descriptor.fd}")
     for target in sorted(
@@ -319,53 +269,6 @@ def _about_orphans(tree: Tree) -> Iterator[Finding]:
                 f"pid {pid} ({stat.comm})",
                 "let it end, or start it in the foreground",
             )
-
-
-def _about_connections(tree: Tree, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
-    """Connections of which the snapshot would hold one end only."""
-    holder = {
-        int(d.target[8:-1]): f"pid {one.member.pid} ({one.comm}) fd {d.fd}"
-        for one in facts
-        for d in one.descriptors
-        if d.target.startswith("socket:[")
-    }
-    connected = sum(1 for c in tcp_connections(tree.root.pid) if c.inode in holder)
-    if connected > _MOST_CONNECTIONS:
-        yield _refuse(
-            "too-many-connections",
-            f"criu can hold {_MOST_CONNECTIONS} connected TCP sockets, and dies of many more",
-            f"{connected} in the tree of pid {tree.root.pid}",
-            "close some before the take",
-        )
-    for connection in tcp_to_outside(tree.root.pid, holder):
-        yield Finding(
-            "tcp-outside",
-            Severity.WARNING,
-            "a connection to a process outside the job: after a restore it is reset",
-            f"{holder[connection.inode]} {connection}",
-        )
-    if procfs.namespace(tree.root.pid, "net") != procfs.namespace(os.getpid(), "net"):
-        return  # criu refuses by itself what is not seen here
-    kinds = unix_sockets(tree.root.pid)
-    for inode, peer in unix_peers().items():
-        if inode in holder and peer not in holder and kinds.get(inode) == SOCK_STREAM:
-            yield _refuse(
-                "unix-outside",
-                "a unix connection to a process outside the job can't be dumped",
-                f"{holder[inode]} -> socket:[{peer}]",
-                "close it before the take, or start the other process as part of the job",
-            )
-
-
-def _about_users(facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
-    users = sorted({one.status["Uid"].split()[0] for one in facts})
-    if len(users) > 1 and not has_sys_resource():
-        yield _refuse(
-            "several-users",
-            "the job runs as several users, and without CAP_SYS_RESOURCE criu can dump only one",
-            f"uids {', '.join(users)}",
-            "give the agent CAP_SYS_RESOURCE",
-        )
 
 
 CAP_SYS_RESOURCE = 24
