@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.coordinator.storing import begins
-from cw_snapshot.snapshot.restore import FileSink
+from cw_snapshot.snapshot.file_io import FileSink
 from cw_snapshot.snapshot.spool import FileBytes
 from cw_snapshot.storage.backend import Backend
 from cw_snapshot.storage.broker import LocalBroker

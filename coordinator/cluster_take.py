@@ -23,11 +23,12 @@ from cw_snapshot.coordinator.operations import Operation, operation
 from cw_snapshot.coordinator.placement import member_names
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals, interruptible
-from cw_snapshot.coordinator.take_errors import SnapshotLostError, TakeAbortedError
+from cw_snapshot.coordinator.take_errors import NotEndedError, SnapshotLostError, TakeAbortedError, obstacles
 from cw_snapshot.coordinator.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.wire import service
 from cw_snapshot.coordinator.wrong_clocks import notes_of_take
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.storage.broker import LocalBroker
 from cw_snapshot.storage.commit import NodeManifest
 from cw_snapshot.storage.index import ChunkIndex
@@ -64,6 +65,15 @@ class ClusterTakeReport:
     durable_seconds: float = 0.0
     notes: list[str] = field(default_factory=list)
     """What the user should know: parts that `--stop` could not end, or that somebody has stopped."""
+
+    @property
+    def findings(self) -> list[Finding]:
+        """Of all nodes; the evidence names the node."""
+        return [
+            Finding.from_json({**found, "evidence": f"{member}: {found['evidence']}"})
+            for member, facts in self.node_facts.items()
+            for found in facts["findings"]
+        ]
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -168,7 +178,7 @@ def _take(
                 ignore_signals()
                 op.phase("commit")
                 _commit(request, repository, index, done, report, interfaces_of(facts))
-                links.finish(durable=True)
+                links.finish(durable=not (request.stop and obstacles(report.findings)))
         finally:
             ignore_signals()
             silent = conductor.settle(deadlines.undone(gpu=request.gpu))
@@ -177,6 +187,8 @@ def _take(
             raise failure(barrier, done, silent)
         _refuse_harm(done, report.snapshot)
         if request.stop:
+            if found := obstacles(report.findings):
+                raise NotEndedError(evidence=[*found, f"the snapshot {report.snapshot} is durable"])
             report.notes += _end_rest(clients, job, {tree for tree, m in enumerate(members) if m in silent})
     report.durable_seconds = round(time.monotonic() - begun, 3)
     report.notes += notes_of_take(repository, job.id, report.snapshot)
@@ -245,7 +257,7 @@ def _commit(
     report.node_times = {member: facts["times"] for member, facts in went.items()}
     report.notes = [f"{member}: {note}" for member, facts in went.items() for note in facts.get("notes", [])]
     findings = without_inner_connections(
-        {member: opened[member]["findings"] for member in members}, job.former_addresses
+        {m: opened[m]["findings"] + pages[m].get("findings", []) for m in members}, job.former_addresses
     )
     report.node_facts = {
         member: {**opened[member], **pages[member], "findings": findings[member]} for member in members

@@ -35,8 +35,8 @@ from cw_snapshot.coordinator.state import make_private
 from cw_snapshot.coordinator.trees import open_tree
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import cgroups
-from cw_snapshot.snapshot.file_restore import FilesDifferError
 from cw_snapshot.snapshot.file_rules import FilePolicy
+from cw_snapshot.snapshot.file_survey import FilesDifferError
 from cw_snapshot.snapshot.procfs import ProcessGoneError
 from cw_snapshot.snapshot.tree import TreeGoneError
 from cw_snapshot.snapshot.tree import find as find_tree

@@ -31,10 +31,11 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import old_addresses
 from cw_snapshot.snapshot.addresses import AddressMap
 from cw_snapshot.snapshot.criu_binary import find_criu
-from cw_snapshot.snapshot.file_evidence import FileRecord
+from cw_snapshot.snapshot.file_io import FileSink
+from cw_snapshot.snapshot.file_records import FileRecord
 from cw_snapshot.snapshot.file_rules import Act, FilePolicy
 from cw_snapshot.snapshot.gpu_restore import restorer
-from cw_snapshot.snapshot.restore import FileSink, NodeRestore
+from cw_snapshot.snapshot.restore import NodeRestore
 from cw_snapshot.storage.manifest import ManifestRef
 from cw_snapshot.storage.reader import TreeReader
 
@@ -151,7 +152,7 @@ class RestoreWork:
         sizes = {name: stream.size for name, stream in reader.streams.items() if stream.size is not None}
         reader.pour(node.image_sinks(sizes), threads=self._settings.threads)
 
-        def pour(record: FileRecord, target: Path) -> None:
+        def pour(record: FileRecord, target: int) -> None:
             sink = FileSink(target, sizes[record.carried])
             try:
                 reader.pour({record.carried: sink}, threads=self._settings.threads)

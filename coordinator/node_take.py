@@ -163,12 +163,13 @@ class TakeWork:
     def _pages(self) -> dict[str, Any]:
         node, writer = self._taking, self._writer
         assert writer is not None
-        begun = time.monotonic()
+        begun, told = time.monotonic(), len(node.notes)
         manifest = store_tree(node, writer, self._settings.threads, self._set_total, tree=self._tree)
         return {
             "manifest": manifest.digest,
             "size": manifest.size,
             "index": manifest.index,
+            "findings": [finding.to_json() for finding in node.notes[told:]],
             "stats": asdict(writer.stats),
             "extra_memory_bytes": node.extra_memory_bytes,
             "seconds": round(time.monotonic() - begun, 3),

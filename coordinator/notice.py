@@ -128,7 +128,9 @@ class Notice:
             except CwError as error:
                 busy = isinstance(error, BusyError)
                 helps = busy or (
-                    error.exit_code in _MAY_PASS and error.code != "job-ended" and not signal_behind(error)
+                    error.exit_code in _MAY_PASS
+                    and error.code not in ("job-ended", "not-ended")
+                    and not signal_behind(error)
                 )
                 if not helps or time.monotonic() - begun >= self.grace.total_seconds():
                     raise

@@ -24,11 +24,12 @@ from cw_snapshot.coordinator.state import exclusive, make_private
 from cw_snapshot.coordinator.trees import open_tree
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.criu_binary import find_criu
-from cw_snapshot.snapshot.file_evidence import FileRecord
+from cw_snapshot.snapshot.file_io import FileSink
+from cw_snapshot.snapshot.file_records import FileRecord
 from cw_snapshot.snapshot.file_rules import Act, Decision, FilePolicy
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu_restore import restorer
-from cw_snapshot.snapshot.restore import FileSink, NodeRestore
+from cw_snapshot.snapshot.restore import NodeRestore
 from cw_snapshot.storage.commit import Commit, SnapshotRef
 from cw_snapshot.storage.manifest import ManifestRef
 from cw_snapshot.storage.reader import TreeReader
@@ -282,7 +283,7 @@ class _Restore:
         sinks = node.image_sinks(sizes)
         self._reader.pour(sinks, threads=self._settings.threads)
 
-        def pour(record: FileRecord, target: Path) -> None:
+        def pour(record: FileRecord, target: int) -> None:
             sink = FileSink(target, sizes[record.carried])
             try:
                 self._reader.pour({record.carried: sink}, threads=self._settings.threads)

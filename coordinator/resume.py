@@ -49,8 +49,8 @@ _DEAD = (ExitCode.ABORTED, ExitCode.INTERNAL)
 class NotResumedError(CwError):
     """Job {job} has snapshots, but none can be restored here; it was not started anew.
 
-    Fix: put right what stands in the way of the newest. Files that the job has changed since can be used as
-    they are now: --files keep. To start from the beginning all the same: `cw-snapshot run`.
+    Fix: put right what stands in the way of the newest; docs/files.md has the choices for changed
+    files. To start from the beginning all the same: `cw-snapshot run`.
     """
 
     exit_code = ExitCode.REFUSED

@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.start import StartRequest, caller_environment, star
 from cw_snapshot.coordinator.take import TakeRequest, take
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.file_rules import FilePolicy
+from cw_snapshot.snapshot.findings import together
 from cw_snapshot.storage.commit import SnapshotRef
 from cw_snapshot.storage.repository import Repository
 
@@ -134,7 +135,10 @@ class OnThisNode(Supervised):
             return None
 
     def save(self) -> str:
-        return take(self._take(), self._store, self.repository, self.settings, _Quiet()).snapshot
+        report = take(self._take(), self._store, self.repository, self.settings, _Quiet())
+        for finding in together(report.findings):
+            self.tell(f"warning: {finding}")
+        return report.snapshot
 
     def end(self) -> None:
         with suppress(CwError, ProcessLookupError):  # it has just ended

@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.supervised import Files, Supervised, Tell
 from cw_snapshot.errors import ExitCode
+from cw_snapshot.snapshot.findings import together
 from cw_snapshot.storage.commit import SnapshotRef
 from cw_snapshot.storage.repository import Repository
 
@@ -93,6 +94,8 @@ class OnNodes(Supervised):
         report = cluster_take.take(
             request, self.cluster, self.repository, self._url, self.settings, lambda *_: None
         )
+        for finding in together(report.findings):
+            self.tell(f"warning: {finding}")
         for remark in report.notes:
             self.tell(f"WARNING: {remark}")
         return report.snapshot

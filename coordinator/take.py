@@ -21,14 +21,16 @@ from cw_snapshot.coordinator.state import exclusive, read_json
 from cw_snapshot.coordinator.storing import store_tree, tree_writer
 from cw_snapshot.coordinator.take_errors import (
     JobEndedError,
+    NotEndedError,
     SnapshotLostError,
     TakeAbortedError,
+    obstacles,
     refuse_if_too_long,
 )
 from cw_snapshot.coordinator.take_report import TakeReport
 from cw_snapshot.coordinator.wrong_clocks import notes_of_take
 from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot import procfs, restorability
 from cw_snapshot.snapshot import tree as trees
 from cw_snapshot.snapshot.criu_session import CriuDiedError
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -83,6 +85,8 @@ def plan_take(request: TakeRequest, settings: Settings) -> TakeReport:
     report = TakeReport(request.job)
     tree, expectation = trees.find(request.root), Expectation(request.job, settings)
     predicted, _ = _look(tree, expectation, request, settings, None, report)
+    if not refusals_that_stand(report.findings, force=True):
+        report.findings += restorability.foreseen(tree, goes_on=not request.stop)
     if request.collapse:
         report.collapsing = expectation.planned_collapse(tree, predicted)
     return report
@@ -314,6 +318,8 @@ class _Take:
 
     def _end_job(self, node: NodeTake) -> None:
         """The snapshot is durable: now, and not before, the job is killed."""
+        if obstacles(node.notes):
+            raise NotEndedError  # gets the notes as its evidence
         if self._request.record is not None:
             kill_root(self._request.record)
         node.kill()

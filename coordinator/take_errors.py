@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import timedelta
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import Finding, together
 from cw_snapshot.snapshot.predict import Prediction
+from cw_snapshot.snapshot.restorability import NOT_RESTORABLE
 
 
 class SnapshotLostError(CwError):
@@ -36,11 +38,26 @@ class JobEndedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
+class NotEndedError(CwError):
+    """The job was not ended, because a restore of its snapshot would be refused; it runs on.
+
+    Fix: see each finding, then take again. `cw-snapshot stop` ends the job regardless.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+def obstacles(findings: Iterable[Finding]) -> list[str]:
+    """The findings of a take for which `--stop` must leave the job alive."""
+    return [str(finding) for finding in together(findings) if finding.code == NOT_RESTORABLE]
+
+
 class PauseTooLongError(CwError):
     """The job would be paused for {predicted:.0f} ms, longer than the {allowed:.0f} ms of
     --max-pause; it was not stopped.
 
-    Fix: raise --max-pause. Of a job on one node `take --plan` shows what the pause is made of.
+    Fix: raise `take --max-pause` (setting `max_pause`). Of a job on one node `take --plan` shows what
+    the pause is made of.
     """
 
     exit_code = ExitCode.REFUSED

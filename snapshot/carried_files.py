@@ -1,5 +1,5 @@
-"""Files that live in memory only (on a tmpfs) and that a job can change: the snapshot has their bytes,
-as another node can't have them. They are read during the pause; holes are left out.
+"""Files whose bytes a snapshot carries, because no other node has them or the job is about to change them.
+Holes are left out. :mod:`file_evidence` chooses them.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ class CarriedBytes:
         self.size = size
 
     @classmethod
-    def read(cls, path: Path, in_time: Callable[[], None] = lambda: None) -> CarriedBytes:
-        """Read a file of a stopped job.
+    def read(cls, path: Path, size: int, in_time: Callable[[], None] = lambda: None) -> CarriedBytes:
+        """Read the first `size` bytes of a file.
 
         :param in_time: called now and then; raises when it takes too long.
         """
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # never wait for a lease
         try:
-            size = os.fstat(fd).st_size
             parts: list[tuple[int, bytes]] = []
             at = 0
-            while at < size and (start := _next_data(fd, at)) is not None:
-                at = os.lseek(fd, start, os.SEEK_HOLE)
-                for offset in range(start, at, _READ_BYTES):
+            while at < size and (data := _next_data(fd, at)) is not None:
+                # Whole pages: the blocks of a disk may be smaller.
+                at = min(size, -(-os.lseek(fd, data, os.SEEK_HOLE) // PAGE_SIZE) * PAGE_SIZE)
+                for offset in range(data // PAGE_SIZE * PAGE_SIZE, at, _READ_BYTES):
                     in_time()
                     parts.append((offset, os.pread(fd, min(_READ_BYTES, at - offset), offset)))
         finally:
@@ -90,7 +90,7 @@ class CarriedBytes:
 
 def _next_data(fd: int, at: int) -> int | None:
     try:
-        return os.lseek(fd, at, os.SEEK_DATA) // PAGE_SIZE * PAGE_SIZE
+        return os.lseek(fd, at, os.SEEK_DATA)
     except OSError as error:
         if error.errno == errno.ENXIO:  # only a hole is left
             return None

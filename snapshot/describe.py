@@ -14,7 +14,7 @@ from typing import Any
 from cw_snapshot.snapshot import images, platform_facts, procfs
 from cw_snapshot.snapshot.criu_binary import Criu
 from cw_snapshot.snapshot.families import Family
-from cw_snapshot.snapshot.file_evidence import FileRecord, directories
+from cw_snapshot.snapshot.file_records import FileRecord, directories
 from cw_snapshot.snapshot.place_evidence import Place
 from cw_snapshot.snapshot.tree import Member, Tree
 

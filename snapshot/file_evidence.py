@@ -1,43 +1,41 @@
-"""What is known of the files of a job at the instant of its snapshot, and how it is found out.
+"""How a take learns what the files of a job contain at the instant of its snapshot.
 
-A file's content is known by its build-id (ELF), or by a digest, or only by size and time. Small
-writable files are digested while the job is stopped; all others when it runs again, and that
-digest counts only if the file did not change meanwhile. Files on a tmpfs that the job can change
-are carried in the snapshot: another node can't have them.
+    at_stop     in the pause: copies what the job could change a moment later
+    soon_after  before the pages are stored: copies what will be gone with this machine, samples growing files
+    after_go    at leisure: digests the rest
 
-Stores through a shared mapping do not change a file's times, so for files mapped that way times
-prove nothing.
+A file's content is known by a copy that the snapshot carries, by its build-id (ELF), by a digest, or only by
+size and time. What is read after the pause counts only if the file did not change meanwhile.
 """
 
 from __future__ import annotations
 
 import os
 import stat
-import struct
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
-from pathlib import Path
-from typing import Any
+from pathlib import Path, PurePosixPath
 
 from blake3 import blake3
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import images
-from cw_snapshot.snapshot.carried_files import CarriedBytes, on_tmpfs
+from cw_snapshot.snapshot.carried_files import CarriedBytes, tmpfs_devices
+from cw_snapshot.snapshot.file_records import FileRecord, by_path, is_volatile, lead, leading
+from cw_snapshot.snapshot.trusted_paths import Held, hold, look
 
 _FULL_DIGEST_BYTES = 64 << 20
 """Up to here a file is digested whole; above, in samples."""
 _SAMPLES = 64
 _SAMPLE_BYTES = 64 << 10
 _STOPPED_FILE_BYTES = 1 << 20
-"""Largest file that is digested while the job is stopped (0.5 ms)."""
+"""Largest file on a disk that is copied while the job is stopped (0.5 ms)."""
 _STOPPED_TOTAL_BYTES = 8 << 20
+_VOLATILE_TOTAL_BYTES = 64 << 20
+"""Copied after the pause. Enough for unpacked libraries and compiled kernels; data sets stay out."""
 _READ_BYTES = 1 << 20
-_KERNEL_S_OWN = ("/proc/", "/sys/")
-"""What is read there is made at that moment; criu restores such files itself."""
 
 
 class SharedFileMissedError(CwError):
@@ -54,134 +52,65 @@ class PauseSpentError(CwError):
     """The pause would become too long with {path}, which is read while the job is stopped; the job
     runs on.
 
-    Fix: raise --max-pause, or take with --stop.
+    Fix: raise `take --max-pause` (setting `max_pause`), or take with --stop.
     """
 
     exit_code = ExitCode.ABORTED
 
 
-@dataclass(frozen=True, slots=True)
-class FileRecord:
-    """One regular file that the job has open or mapped."""
-
-    id: int
-    """Its id in files.img."""
-    path: str
-    """Absolute, in the job's mount namespace."""
-    flags: int
-    pos: int
-    size: int
-    mode: int
-    uid: int = 0
-    gid: int = 0
-    mtime_ns: int = 0
-    dev: int = 0
-    ino: int = 0
-    """With `dev`: which file it was at the stop; 0 when it was not looked at then."""
-    build_id: str = ""
-    digest: str = ""
-    """BLAKE3 of the first `size` bytes, or empty when the content is not known."""
-    sampled: bool = False
-    """The digest covers samples of the file only."""
-    mapped: bool = False
-    """Some process of the job has it mapped shared and writable."""
-    carried: str = ""
-    """Stream of the snapshot that has its bytes, or empty."""
-
-    @property
-    def writable(self) -> bool:
-        """Whether the job can change it through this record or a mapping."""
-        return self.mapped or self.flags & images.O_ACCMODE != os.O_RDONLY
-
-    @property
-    def append(self) -> bool:
-        return bool(self.flags & images.O_APPEND)
-
-    def to_json(self) -> dict[str, Any]:
-        return asdict(self)
-
-    @classmethod
-    def from_json(cls, data: dict[str, Any]) -> FileRecord:
-        return cls(**data)
-
-
-def records(folder: Path) -> list[FileRecord]:
-    """The regular files named in the images in `folder`. Deleted files are not among them: criu
-    carries those itself (ghost files)."""
-    deleted = images.remapped(folder)
-    found = []
-    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        if not entry.HasField("reg") or entry.id in deleted:
-            continue
-        reg = entry.reg
-        mode = reg.mode if reg.HasField("mode") else 0
-        if mode and not stat.S_ISREG(mode):
-            continue  # working directories are regular files to criu
-        if absolute(reg.name).startswith(_KERNEL_S_OWN):
-            continue
-        build_id = b"".join(struct.pack("<I", word) for word in reg.build_id).hex()
-        found.append(
-            FileRecord(entry.id, absolute(reg.name), reg.flags, reg.pos, reg.size, mode, build_id=build_id)
-        )
-    return found
-
-
-def directories(folder: Path) -> list[str]:
-    """Directories that the job has open or works in, without deleted ones: criu makes those for a
-    moment."""
-    deleted = images.remapped(folder)
-    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    found = (e.reg for e in entries if e.HasField("reg") and e.id not in deleted)
-    paths = {absolute(reg.name) for reg in found if stat.S_ISDIR(reg.mode)}
-    return sorted(path for path in paths if not path.startswith(_KERNEL_S_OWN))
-
-
-def absolute(name: str | bytes) -> str:
-    """The path of a file from its name in an image."""
-    path = os.fsdecode(name)  # protobuf gives bytes where a name is not UTF-8
-    return path if path.startswith("/") else "/" + path
-
-
-def digest(path: Path, size: int, *, whole: bool = False) -> tuple[str, bool]:
-    """Digest of the first `size` bytes and whether it is one of samples, as it is for a large file
-    unless `whole`; the digest is empty when the file can't be read that far."""
+def digest(path: Path, size: int, *, sampled: bool) -> str:
+    """Digest of the first `size` bytes, or of samples of them; empty when the file can't be read that far."""
+    if sampled and size >= _SAMPLE_BYTES:
+        step = (size - _SAMPLE_BYTES) // (_SAMPLES - 1)
+        spans = [(index * step, _SAMPLE_BYTES) for index in range(_SAMPLES)]
+    else:
+        spans = [(at, min(_READ_BYTES, size - at)) for at in range(0, size, _READ_BYTES)]
     hasher = blake3()
-    sampled = size > _FULL_DIGEST_BYTES and not whole
     try:
-        with path.open("rb", buffering=0) as file:
-            if sampled:
-                step = (size - _SAMPLE_BYTES) // (_SAMPLES - 1)
-                for index in range(_SAMPLES):
-                    file.seek(index * step)
-                    hasher.update(_exactly(file, _SAMPLE_BYTES))
-            else:
-                left = size
-                while left:
-                    block = _exactly(file, min(left, _READ_BYTES))
-                    hasher.update(block)
-                    left -= len(block)
+        with path.open("rb") as file:
+            for at, count in spans:
+                file.seek(at)
+                if len(block := file.read(count)) < count:
+                    return ""
+                hasher.update(block)
     except OSError:
-        return "", False
-    return hasher.hexdigest(), sampled
-
-
-def _exactly(file: Any, size: int) -> bytes:
-    data = bytearray()
-    while len(data) < size:
-        block = file.read(size - len(data))
-        if not block:
-            raise OSError("shorter than expected")
-        data += block
-    return bytes(data)
+        return ""
+    return hasher.hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
 class StopEvidence:
-    """What was found out while the job was stopped."""
+    """What is known of the files so far."""
 
     records: list[FileRecord]
     carried: dict[str, CarriedBytes]
     """Of carried files, by stream name."""
+
+
+def carried_at_stop(records: Iterable[FileRecord], in_memory: Collection[int]) -> list[FileRecord]:
+    """The files to copy in the pause: of those that the job can change, all on a tmpfs and small others.
+
+    :param in_memory: device numbers of the tmpfs.
+    """
+    written = [r for r in leading(records) if r.writable and r.ino]
+    small = [r for r in written if r.dev not in in_memory and r.size <= _STOPPED_FILE_BYTES]
+    small.sort(key=lambda r: (r.append, r.size))  # a restore can do without what was appended to
+    return [r for r in written if r.dev in in_memory] + _within(small, _STOPPED_TOTAL_BYTES)
+
+
+def carried_later(records: Iterable[FileRecord]) -> list[FileRecord]:
+    """The volatile files to copy after the pause. The newest come first: those the job made itself."""
+    wanted = [r for r in leading(records) if is_volatile(r.path) and not r.carried and r.times_tell]
+    return _within(sorted(wanted, key=lambda r: (r.append, -r.mtime_ns)), _VOLATILE_TOTAL_BYTES)
+
+
+def _within(records: Iterable[FileRecord], budget: int) -> list[FileRecord]:
+    chosen = []
+    for record in records:
+        if record.size <= budget:
+            budget -= record.size
+            chosen.append(record)
+    return chosen
 
 
 def _unlimited() -> timedelta:
@@ -189,52 +118,31 @@ def _unlimited() -> timedelta:
 
 
 def at_stop(
-    records_found: Sequence[FileRecord],
+    found: Sequence[FileRecord],
     root: Path,
     mapped: Collection[str],
     left: Callable[[], timedelta] = _unlimited,
 ) -> StopEvidence:
-    """Look at files while the job is stopped: digests of small ones that the job can change,
-    bytes of those on a tmpfs; of all others only which file it is, and its times.
+    """Look at the files while the job is stopped.
 
     :param root: the job's file system root as we reach it.
     :param mapped: files that were mapped shared and writable just before the stop.
     :param left: of the pause.
     :raises PauseSpentError: reading would make the pause too long.
     """
-    by_path: dict[str, list[FileRecord]] = {}
-    for record in records_found:
-        by_path.setdefault(record.path, []).append(record)
-    out: list[FileRecord] = []
+    groups = by_path(replace(r, mapped=True) if r.path in mapped else r for r in found)
+    for path, group in groups.items():
+        if lead(group).writable or not group[0].build_id:  # a library can wait
+            groups[path] = _looked_at(group, root)
     carried: dict[str, CarriedBytes] = {}
-    budget = _STOPPED_TOTAL_BYTES
-    for name, found in by_path.items():
-        is_mapped = name in mapped
-        path = under(root, name)
-        touched = is_mapped or any(r.writable for r in found)
-        if not touched and found[0].build_id:
-            out += found  # that is evidence enough
-            continue
-        try:
-            now = path.stat()
-        except OSError:
-            out += found
-            continue
-        if not touched:
-            out += [_with_facts(r, now) for r in found]
-            continue
-        content, sampled, stream = "", False, ""
-        in_time = partial(_in_time, left, name)
+    for record in carried_at_stop(_all(groups), tmpfs_devices(os.getpid())):
+        in_time = partial(_in_time, left, record.path)
         in_time()
-        if on_tmpfs(path):
-            stream = f"file/{len(carried)}"
-            carried[stream] = CarriedBytes.read(path, in_time)
-        elif now.st_size <= min(_STOPPED_FILE_BYTES, budget):
-            budget -= now.st_size
-            content, sampled = digest(path, now.st_size)
-        seen = (replace(_with_facts(r, now), mapped=is_mapped) for r in found)
-        out += [replace(r, digest=content, sampled=sampled, carried=stream) for r in seen]
-    return StopEvidence(out, carried)
+        with suppress(OSError), hold(record.path, root) as file:  # on NFS root may be nobody
+            if _is_same(record, file):
+                data = CarriedBytes.read(file.path, record.size, in_time)
+                groups[record.path] = _carry(groups[record.path], data, carried)
+    return StopEvidence(_all(groups), carried)
 
 
 def _in_time(left: Callable[[], timedelta], path: str) -> None:
@@ -242,7 +150,26 @@ def _in_time(left: Callable[[], timedelta], path: str) -> None:
         raise PauseSpentError(path=path)
 
 
-def _with_facts(record: FileRecord, now: os.stat_result) -> FileRecord:
+def _all(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
+    return [record for group in groups.values() for record in group]
+
+
+def _carry(group: list[FileRecord], data: CarriedBytes, carried: dict[str, CarriedBytes]) -> list[FileRecord]:
+    stream = f"file/{len(carried)}"
+    carried[stream] = data
+    return [replace(record, carried=stream) for record in group]
+
+
+def _looked_at(group: list[FileRecord], root: Path) -> list[FileRecord]:
+    try:
+        now = look(group[0].path, root)
+    except OSError:
+        return group
+    return [with_facts(record, now) for record in group] if stat.S_ISREG(now.st_mode) else group
+
+
+def with_facts(record: FileRecord, now: os.stat_result) -> FileRecord:
+    """A record with what `stat` adds to criu's images."""
     return replace(
         record,
         size=record.size or now.st_size,
@@ -255,44 +182,89 @@ def _with_facts(record: FileRecord, now: os.stat_result) -> FileRecord:
     )
 
 
-def after_go(evidence: StopEvidence, root: Path, written: Collection[int]) -> list[FileRecord]:
-    """Complete the records at leisure.
-
-    A digest made now is valid only for a file that is as it was, which a writable mapping makes
-    unprovable.
+def soon_after(
+    evidence: StopEvidence, root: Path, written: Collection[int], *, quiet_before: float = 0.0
+) -> StopEvidence:
+    """Read what the job is likely to delete, rename or extend soon.
 
     :param written: ids of files mapped shared and writable at the stop, from the images.
+    :param quiet_before: a mapped file last changed before this time (seconds since 1970) gets no store
+        unnoticed: when the job began, or infinity for a job that never runs again.
     :raises SharedFileMissedError: one on a tmpfs was mapped too late to be carried.
     """
-    mapped = {record.path for record in evidence.records if record.id in written or record.mapped}
-    digests = {name: data.digest() for name, data in evidence.carried.items()}
-    out = []
-    for record in evidence.records:
-        path = under(root, record.path)
-        seen = replace(record, mapped=record.path in mapped)
-        if not seen.mtime_ns:
-            with suppress(OSError):
-                seen = _with_facts(seen, path.stat())
-        if seen.mapped and not seen.carried and on_tmpfs(path):
-            raise SharedFileMissedError(path=record.path)
-        content, sampled = digests.get(seen.carried, seen.digest), seen.sampled
-        if not content and not seen.build_id and not seen.mapped and _unchanged(seen, path):
-            content, sampled = digest(path, seen.size)
-            if not _unchanged(seen, path):
-                content, sampled = "", False
-        out.append(replace(seen, digest=content, sampled=sampled))
-    return out
+    groups, carried = by_path(evidence.records), dict(evidence.carried)
+    in_memory = tmpfs_devices(os.getpid())
+    for path, known in groups.items():
+        group = known if known[0].ino else _looked_at(known, root)
+        if any(r.mapped or r.id in written for r in group):
+            first = group[0]
+            if not first.carried and first.dev in in_memory:
+                raise SharedFileMissedError(path=path)
+            settled = not first.carried and first.mtime_ns / 1e9 < quiet_before
+            group = [replace(r, mapped=True, settled=settled) for r in group]
+        groups[path] = group
+    for record in carried_later(_all(groups)):
+        with suppress(OSError), hold(record.path, root) as file:
+            if _unchanged(record, file):
+                data = CarriedBytes.read(file.path, record.size)
+                if _unchanged(record, file):
+                    groups[record.path] = _carry(groups[record.path], data, carried)
+    for record in leading(_all(groups)):
+        if record.sequential and not record.carried and (samples := _samples(record, root)):
+            groups[record.path] = [replace(r, digest=samples, sampled=True) for r in groups[record.path]]
+    return StopEvidence(_all(groups), carried)
 
 
-def _unchanged(record: FileRecord, path: Path) -> bool:
-    try:
-        now = path.stat()
-    except OSError:
-        return False
-    same_file = not record.ino or (now.st_dev, now.st_ino) == (record.dev, record.ino)
-    return same_file and now.st_size == record.size and now.st_mtime_ns == record.mtime_ns
+def _samples(record: FileRecord, root: Path) -> str:
+    """Of what a growing file had at the stop. They tell it from a later file of the same name."""
+    with suppress(OSError), hold(present_name(record, root) or record.path, root) as file:
+        if _is_same(record, file):
+            return digest(file.path, record.size, sampled=True)
+    return ""
 
 
-def under(root: Path, path: str) -> Path:
-    """A path of the job as we reach it."""
-    return root / path.lstrip("/")
+def present_name(record: FileRecord, root: Path) -> str:
+    """The path that the record's inode has now, if it is still in its folder; else empty. Device numbers are
+    not compared: a shared file system has another on each node."""
+    with suppress(OSError):
+        if look(record.path, root).st_ino == record.ino:
+            return record.path
+    parent = PurePosixPath(record.path).parent
+    with suppress(OSError), hold(str(parent), root) as folder, os.scandir(folder.path) as entries:
+        return next((str(parent / entry.name) for entry in entries if entry.inode() == record.ino), "")
+    return ""
+
+
+def after_go(evidence: StopEvidence, root: Path) -> list[FileRecord]:
+    """Complete the records with digests."""
+    groups = by_path(evidence.records)
+    for path, group in groups.items():
+        record = lead(group)
+        content, sampled = "", not record.carried and record.size > _FULL_DIGEST_BYTES
+        if record.carried:
+            content = evidence.carried[record.carried].digest()
+        elif not record.build_id and record.times_tell:
+            content = _digest_if_unchanged(record, root, sampled=sampled)
+        if content:
+            groups[path] = [replace(r, digest=content, sampled=sampled) for r in group]
+    return _all(groups)
+
+
+def _digest_if_unchanged(record: FileRecord, root: Path, *, sampled: bool) -> str:
+    with suppress(OSError), hold(record.path, root) as file:
+        if _unchanged(record, file):
+            content = digest(file.path, record.size, sampled=sampled)
+            return content if _unchanged(record, file) else ""
+    return ""
+
+
+def _is_same(record: FileRecord, file: Held) -> bool:
+    return stat.S_ISREG(file.stat.st_mode) and (file.stat.st_dev, file.stat.st_ino) == (
+        record.dev,
+        record.ino,
+    )
+
+
+def _unchanged(record: FileRecord, file: Held) -> bool:
+    now = os.fstat(file.fd)
+    return _is_same(record, file) and (now.st_size, now.st_mtime_ns) == (record.size, record.mtime_ns)

@@ -4,8 +4,34 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from pathlib import Path
 
 from cw_snapshot.snapshot.vm_io import MOST_PARTS, Buffer, Piece
+
+
+class FileSink:
+    """A file that takes the bytes of a stream, in any order (a PageSink).
+
+    :param target: the path of a new file, or the descriptor of an empty one, which stays the caller's.
+    """
+
+    def __init__(self, target: Path | int, size: int) -> None:
+        self._size = size
+        new = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        self._fd = os.dup(target) if isinstance(target, int) else os.open(target, new, 0o600)
+        os.ftruncate(self._fd, size)
+
+    def write(self, pieces: Sequence[Piece]) -> None:
+        start, data = pieces[-1]
+        if start + len(data) > self._size:  # the last page of a file is filled up with zeros
+            pieces = [*pieces[:-1], (start, memoryview(data)[: self._size - start])]
+        write_pieces(self._fd, pieces)
+
+    def zero(self, start: int, nbytes: int) -> None:
+        """A new file is zero where nothing was written."""
+
+    def close(self) -> None:
+        os.close(self._fd)
 
 
 def write_pieces(descriptor: int, pieces: Sequence[Piece]) -> None:

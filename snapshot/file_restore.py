@@ -1,93 +1,30 @@
-"""Looking at the job's files before a restore, and carrying out what was decided about them."""
+"""Carrying out what was decided about a job's files, and making criu's images fit.
+
+The job's user may rename things meanwhile, so every change goes through a descriptor. A new file gets its
+name last: a restore that is killed leaves no half file in the place of a whole one.
+"""
 
 from __future__ import annotations
 
+import errno
 import os
-import shutil
+import secrets
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
-from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import images
-from cw_snapshot.snapshot.build_ids import build_id
-from cw_snapshot.snapshot.file_evidence import FileRecord, digest
-from cw_snapshot.snapshot.file_rules import Act, Decision, FileNow, FilePolicy, decide, lead
+from cw_snapshot.snapshot.file_records import FileRecord
+from cw_snapshot.snapshot.file_rules import Act, Decision
+from cw_snapshot.snapshot.file_survey import FilesDifferError, redirected, same_prefix
+from cw_snapshot.snapshot.trusted_paths import Held, hold, look
 
-_PERMISSIONS = 0o7777
-
-PourFile = Callable[[FileRecord, Path], None]
-"""Writes the bytes of a carried file from the snapshot to a new file."""
-
-
-class FilesDifferError(CwError):
-    """{count} file(s) of the job are not what they were at the snapshot; nothing was started.
-
-    Fix: put them back. For files that the job writes there is a choice, `--files`: rewind (cut back,
-    the tail is saved beside the file), keep (leave as they are), redirect DIR (give the job a copy).
-    A program, a library or a file opened for reading must be the same.
-    """
-
-    exit_code = ExitCode.REFUSED
-
-
-def observe(record: FileRecord) -> FileNow:
-    """A file of the job as it is found now."""
-    path = Path(record.path)
-    try:
-        now = path.stat()
-    except OSError:
-        return FileNow(exists=False)
-    if not stat.S_ISREG(now.st_mode):
-        return FileNow(True, mode=now.st_mode)  # opening a FIFO would wait for ever
-    same: bool | None = None
-    if record.digest and now.st_size >= record.size:
-        untouched = now.st_mtime_ns == record.mtime_ns and now.st_size == record.size
-        if record.sampled and untouched and not record.mapped:
-            same = True
-        else:
-            content, sampled = digest(path, record.size, whole=bool(record.carried))
-            same = content == record.digest and sampled == record.sampled
-            if same and sampled:
-                same = None  # samples prove a difference, not that there is none
-    found = build_id(path) if record.build_id else ""
-    return FileNow(True, now.st_size, now.st_mode, now.st_mtime_ns, found, same)
-
-
-def decide_all(
-    records: Sequence[FileRecord],
-    policy: FilePolicy,
-    *,
-    redirect_to: Path | None = None,
-    own_log: str = "",
-) -> list[Decision]:
-    """Decide about every file; nothing is changed. All records of a file share its fate.
-
-    :param redirect_to: folder of the copies that the job gets with FilePolicy.REDIRECT.
-    :param own_log: path of the log that `run` gave the job.
-    """
-    by_path: dict[str, list[FileRecord]] = {}
-    for record in records:
-        by_path.setdefault(record.path, []).append(record)
-    decisions = []
-    for group in by_path.values():
-        first = lead(group)
-        decision = decide(first, observe(first), policy, own_log=first.path == own_log)
-        if decision.act is Act.REDIRECT and redirect_to is not None:
-            target = _redirected(first, redirect_to)
-            if target.exists():
-                decision = Decision(first, Act.REFUSE, f"{target} exists already; name another DIR")
-        decisions += [replace(decision, record=record) for record in group]
-    return decisions
-
-
-def refuse_if_needed(decisions: Sequence[Decision], missing_directories: Sequence[str]) -> None:
-    """Raise :class:`FilesDifferError` with one line for every file that stands in the way."""
-    lines = sorted({f"{d.record.path}: {d.why}" for d in decisions if d.act is Act.REFUSE})
-    lines += [f"{path}: the directory does not exist" for path in missing_directories]
-    if lines:
-        raise FilesDifferError(count=len(lines), evidence=lines)
+PourFile = Callable[[FileRecord, int], None]
+"""Writes the bytes of a carried file from the snapshot to the descriptor of a new file."""
+_Fill = Callable[[int], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +33,7 @@ class ImageEdit:
 
     name: str | None = None
     any_size: bool = False
-    """Let criu take the file at whatever size it has."""
+    """Let criu take the file at whatever size and mode it has."""
     pos: int | None = None
 
 
@@ -113,103 +50,122 @@ def apply(
     done: set[str] = set()
     for decision in decisions:
         record = decision.record
-        path = Path(record.path)
-        first = record.path not in done
-        done.add(record.path)
-        match decision.act:
-            case Act.APPEND:
-                edits[record.id] = ImageEdit(any_size=True)
-            case Act.CREATE | Act.CREATE_EMPTY if first:
-                _create(record, pour if decision.act is Act.CREATE else _pour_nothing)
-                notes.append(f"created {path}")
-            case Act.REWIND if first:
-                saved = _save_tail(path, record.size, tag)
-                os.truncate(path, record.size)
-                notes.append(f"cut {path} back to {record.size} bytes, the tail is in {saved}")
-            case Act.REWRITE if first:
-                saved = _unused(path.with_name(f"{path.name}.cw-{tag}"))
-                # A new file: a stranger that has the old one mapped must not see it change.
-                path.rename(saved)
-                try:
-                    _create(record, pour)
-                except BaseException:
-                    saved.rename(path)
-                    raise
-                notes.append(f"rewrote {path}, its former content is in {saved}")
-            case Act.KEEP:
-                if not path.exists():
-                    _create(record, _pour_nothing)
-                    notes.append(f"created {path}")
-                sequential = record.pos == record.size
-                end = path.stat().st_size
-                edits[record.id] = ImageEdit(any_size=True, pos=end if sequential else None)
-                where = f"at its new end, {end}" if sequential else f"at its old offset, {record.pos}"
-                notes.append(f"kept {path}; the job goes on {where}")
-            case Act.REDIRECT:
-                assert redirect_to is not None
-                target = _redirected(record, redirect_to)
-                if first:
-                    _copy_to(target, record, pour)
-                    notes.append(f"redirected {path} to {target}")
-                edits[record.id] = ImageEdit(name=str(target))
-        if decision.unproven and first:
-            notes.append(f"{path}: its first {record.size} bytes could not be compared with the snapshot's")
+        if decision.act is Act.USE:
+            continue
+        moved = redirected(record, redirect_to) if decision.act is Act.REDIRECT and redirect_to else None
+        if record.path not in done:
+            done.add(record.path)
+            notes += _change(decision, moved or Path(record.path), pour, tag)
+        edits[record.id] = ImageEdit(name=str(moved)) if moved else ImageEdit(any_size=True)
+        if decision.act is Act.KEEP:
+            end = look(record.path).st_size if record.pos >= record.size else None
+            edits[record.id] = ImageEdit(any_size=True, pos=end)
+            where = f"at its old offset, {record.pos}" if end is None else f"at its new end, {end}"
+            notes.append(f"kept {record.path}; the job goes on {where}")
     return edits
 
 
-def _redirected(record: FileRecord, folder: Path) -> Path:
-    # A name can be put into the images only as UTF-8.
-    return folder / os.fsencode(record.path.lstrip("/")).decode(errors="backslashreplace")
+def _change(decision: Decision, path: Path, pour: PourFile, tag: str) -> Iterator[str]:
+    """Do what a file needs, and say what that was."""
+    record = decision.record
+    fill = partial(pour if record.carried else partial(_copy_head, decision.source or record.path), record)
+    match decision.act:
+        case Act.CREATE:
+            _create_as_it_was(path, record, fill)
+            yield f"created {path}" + (
+                f" from the first part of {decision.source}" if decision.source else ""
+            )
+        case Act.CREATE_EMPTY | Act.KEEP if not os.path.lexists(path):
+            with suppress(FileExistsError):  # another tree of the job shares it
+                _create(path, replace(record, mtime_ns=0), lambda _: None)
+            yield f"created {path}"
+        case Act.REWIND:
+            saved = _unused(path.with_name(f"{path.name}.cw-tail-{tag}"))
+            with _regular(record.path) as file:
+                private = replace(record, mode=0o600, mtime_ns=0)
+                _create(saved, private, partial(_copy, file, record.size, file.stat.st_size))
+                os.truncate(file.path, record.size)
+            yield f"cut {path} back to {record.size} bytes, the tail is in {saved}"
+        case Act.REWRITE:
+            # A new file: a stranger that has the old one mapped must not see it change.
+            saved = _unused(path.with_name(f"{path.name}.cw-{tag}"))
+            _create_as_it_was(path, record, fill, aside=saved.name)
+            yield f"rewrote {path}, its former content is in {saved}"
+        case Act.REDIRECT:
+            _create(path, record, fill)
+            yield f"redirected {record.path} to {path}"
+    if decision.unproven:
+        yield f"{record.path}: its first {record.size} bytes could not be fully compared with the snapshot"
 
 
 def _unused(path: Path) -> Path:
     """`path`, or with a number behind it when there is such a file: nothing saved is overwritten."""
     number, found = 1, path
-    while found.exists():
+    while os.path.lexists(found):
         number += 1
         found = path.with_name(f"{path.name}.{number}")
     return found
 
 
-def _own(path: Path, record: FileRecord) -> None:
-    os.chown(path, record.uid, record.gid)
-    path.chmod(record.mode & _PERMISSIONS)
+@contextmanager
+def _regular(path: str) -> Iterator[Held]:
+    with hold(path) as file:
+        if not stat.S_ISREG(file.stat.st_mode):
+            raise FilesDifferError(count=1, evidence=[f"{path}: it was replaced during the restore"])
+        yield file
 
 
-def _pour_nothing(_: FileRecord, target: Path) -> None:
-    target.open("xb").close()
+def _copy_head(source: str, record: FileRecord, target: int) -> None:
+    with _regular(source) as file:
+        _copy(file, 0, record.size, target)
 
 
-def _create(record: FileRecord, pour: PourFile) -> None:
-    path = Path(record.path)
-    path.parent.mkdir(parents=True, exist_ok=True)
+def _copy(file: Held, start: int, end: int, target: int) -> None:
+    with file.path.open("rb", buffering=0) as source:
+        while start < end:
+            if not (count := os.sendfile(target, source.fileno(), start, end - start)):
+                raise OSError(errno.EIO, "it shrank while it was copied", os.readlink(file.path))
+            start += count
+
+
+def _create_as_it_was(path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
     try:
-        pour(record, path)
-        _own(path, record)
+        _create(path, record, fill, aside)
     except FileExistsError:
-        raise  # somebody else's
-    except BaseException:
-        path.unlink(missing_ok=True)
-        raise
+        with _regular(str(path)) as file:  # another tree of the job may have made it just now
+            if not record.append and (file.stat.st_size != record.size or not same_prefix(record, file)):
+                raise
 
 
-def _save_tail(path: Path, size: int, tag: str) -> Path:
-    saved = _unused(path.with_name(f"{path.name}.cw-tail-{tag}"))
-    with path.open("rb") as source, saved.open("xb") as target:
-        source.seek(size)
-        shutil.copyfileobj(source, target)
-    return saved
+def _create(path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
+    """Make a file with the owner, mode and time of a record.
 
-
-def _copy_to(target: Path, record: FileRecord, pour: PourFile) -> None:
-    target.parent.mkdir(parents=True, exist_ok=True)
-    if record.carried:
-        pour(record, target)
-    else:
-        with Path(record.path).open("rb") as source, target.open("wb") as copy:
-            shutil.copyfileobj(source, copy)
-        os.truncate(target, record.size)
-    _own(target, record)
+    :param aside: the name for the file that is there now; without one, FileExistsError.
+    """
+    with hold(path.parent, make=0o755) as folder:
+        draft, final = folder.path / f".cw-new-{secrets.token_hex(8)}", folder.path / path.name
+        try:
+            fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            try:
+                fill(fd)
+                os.fchown(fd, record.uid, record.gid)
+                os.fchmod(fd, stat.S_IMODE(record.mode))
+                if record.mtime_ns:
+                    os.utime(fd, ns=(record.mtime_ns, record.mtime_ns))
+            finally:
+                os.close(fd)
+            if aside and not os.path.lexists(folder.path / aside):  # else another tree has saved it
+                with suppress(FileNotFoundError):
+                    final.rename(folder.path / aside)
+            # Neither link(2) nor RENAME_NOREPLACE works on every shared file system.
+            if os.path.lexists(final):
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
+            draft.rename(final)
+        except OSError as error:
+            raise OSError(error.errno, error.strerror or str(error), str(path)) from error
+        finally:
+            with suppress(OSError):
+                draft.unlink()
 
 
 def edit_images(folder: Path, edits: dict[int, ImageEdit]) -> None:
@@ -226,6 +182,7 @@ def edit_images(folder: Path, edits: dict[int, ImageEdit]) -> None:
             entry.reg.name = edit.name
         if edit.any_size:
             entry.reg.ClearField("size")
+            entry.reg.ClearField("mode")
         if edit.pos is not None:
             entry.reg.pos = edit.pos
     images.store(path, entries)

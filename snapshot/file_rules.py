@@ -1,19 +1,20 @@
 """What a restore does with each file of the job: pure decisions.
 
-The first rule: a file opened for appending keeps its later lines and is appended to; any other
-file must be what it was at the snapshot, or the restore is refused before a task exists, unless
-the user chose what to do.
+A file must be what it was at the snapshot, or the restore is refused before a task exists, unless the user
+chose what to do. Three exceptions: a file opened for appending keeps its later lines, a missing file is made
+again where its bytes can be had, and a log may begin anew. No choice lets a job continue on a database or a
+half-written file that does not fit its memory, and a refusal recommends only what loses no byte.
 """
 
 from __future__ import annotations
 
 import shlex
 import stat
-from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from cw_snapshot.snapshot.file_evidence import FileRecord
+from cw_snapshot.snapshot.file_kinds import Kind
+from cw_snapshot.snapshot.file_records import FileRecord
 
 _PERMISSIONS = 0o7777
 _KINDS = {
@@ -44,7 +45,7 @@ class Act(Enum):
     APPEND = "append"
     """Used as it is, whatever its size."""
     CREATE = "create"
-    """Made anew from the bytes in the snapshot."""
+    """Made anew from the bytes in the snapshot, or from the file that it was renamed to."""
     CREATE_EMPTY = "create-empty"
     REWIND = "rewind"
     REWRITE = "rewrite"
@@ -52,6 +53,13 @@ class Act(Enum):
     KEEP = "keep"
     REDIRECT = "redirect"
     REFUSE = "refuse"
+
+
+_REWINDING = {
+    Act.REWIND: "cuts it back and saves the tail beside it",
+    Act.REWRITE: "puts the snapshot's copy there and saves this one beside it",
+    Act.KEEP: "continues this log at its end",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +73,13 @@ class FileNow:
     build_id: str = ""
     same_prefix: bool | None = None
     """Whether the first bytes, as many as the snapshot knows of, are the same; None = unknown."""
+    sqlite: bool = False
+    renamed_to: str = ""
+    """Of a missing file: the path of its inode now, if that still begins as the snapshot knows it."""
+    folder_gone: bool = False
+    """Of a missing file: so is its folder, which was no temporary one."""
+    obstacle: str = ""
+    """Why it must not, or can't, be opened."""
 
     @property
     def other_kind(self) -> str:
@@ -83,39 +98,28 @@ class Decision:
     why: str = ""
     unproven: bool = False
     """The bytes before the snapshot's end could not be compared."""
+    source: str = ""
+    """The file whose first bytes it is made from, where the snapshot has none."""
 
 
-def lead(records: Sequence[FileRecord]) -> FileRecord:
-    """The record that decides about a file which is open several times: one that writes anywhere,
-    before one that appends, before one that reads."""
-    return max(records, key=lambda r: 2 * (r.writable and not r.append) + r.writable)
-
-
-def decide(record: FileRecord, now: FileNow, policy: FilePolicy, *, own_log: bool = False) -> Decision:
-    """Decide about one file by its leading record.
-
-    :param own_log: it is the log that `run` gave the job: made again where it is missing, and where
-        `logs` looks for it whatever the policy.
-    """
-    if now.other_kind:
-        return Decision(record, Act.REFUSE, f"it is {now.other_kind} now")
-    if own_log and record.append:
-        return (
-            Decision(record, Act.APPEND) if now.exists else Decision(record, Act.CREATE_EMPTY, "it is gone")
-        )
-    if record.writable:
-        return _decide_writable(record, now, policy)
+def decide(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind = Kind.PLAIN) -> Decision:
+    """Decide about one file by its leading record."""
+    if now.obstacle or now.other_kind:
+        return Decision(record, Act.REFUSE, now.obstacle or f"it is {now.other_kind} now")
+    if kind is Kind.OWN_LOG:  # stays where `logs` looks for it, whatever the policy
+        return Decision(record, Act.APPEND) if now.exists else _begin_anew(record)
+    if record.writable and policy is FilePolicy.REDIRECT:
+        return _redirect(record, now, kind)
     if not now.exists:
-        return _recreate(record)
-    if why := _difference(record, now):
+        return _missing(record, now, policy, kind)
+    if record.writable and record.append and kind in (Kind.PLAIN, Kind.LOG):
+        why = "" if kind is Kind.LOG else _other_mode(record, now)
+        return Decision(record, Act.REFUSE if why else Act.APPEND, why)
+    if not (why := _difference(record, now)):
+        return Decision(record, Act.USE)
+    if not record.writable:
         return Decision(record, Act.REFUSE, why)
-    return Decision(record, Act.USE)
-
-
-def _recreate(record: FileRecord) -> Decision:
-    if record.carried:
-        return Decision(record, Act.CREATE, "it is gone")
-    return Decision(record, Act.REFUSE, "it does not exist")
+    return _changed(record, now, policy, kind, why)
 
 
 def _other_mode(record: FileRecord, now: FileNow) -> str:
@@ -138,7 +142,7 @@ def _difference(record: FileRecord, now: FileNow) -> str:
         if not now.build_id:
             return f"no build-id can be read from it, and it had one ({record.build_id})"
         return "" if now.build_id == record.build_id else f"it is another build ({now.build_id})"
-    if now.same_prefix or (now.mtime_ns == record.mtime_ns and not record.mapped):
+    if now.same_prefix or (now.mtime_ns == record.mtime_ns and record.times_tell):
         return ""
     if now.same_prefix is None:
         return _unknown(record)
@@ -155,33 +159,61 @@ def _unknown(record: FileRecord) -> str:
     )
 
 
-def _decide_writable(record: FileRecord, now: FileNow, policy: FilePolicy) -> Decision:
-    unproven = now.same_prefix is None
-    if policy is FilePolicy.REDIRECT:
-        if record.carried or (now.exists and now.size >= record.size and now.same_prefix is not False):
-            return Decision(record, Act.REDIRECT, unproven=unproven and not record.carried)
-        why = "its content as of the snapshot no longer exists, so it can't be copied"
-        return Decision(record, Act.REFUSE, why)
-    if not now.exists:
-        if record.carried or record.mapped:
-            return _recreate(record)
-        if policy is FilePolicy.KEEP:
-            return Decision(record, Act.CREATE_EMPTY if record.append else Act.KEEP, "it is gone")
-        return Decision(record, Act.REFUSE, "it does not exist; `--files keep` lets the job begin it anew")
-    if record.append:
-        if why := _other_mode(record, now):
-            return Decision(record, Act.REFUSE, why)
-        return Decision(record, Act.APPEND)
-    why = _difference(record, now)
-    if not why:
-        return Decision(record, Act.USE)
-    if policy is FilePolicy.KEEP:
+def _begin_anew(record: FileRecord) -> Decision:
+    return Decision(record, Act.CREATE_EMPTY if record.append else Act.KEEP, "it is gone")
+
+
+def _missing(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind) -> Decision:
+    anew = policy is FilePolicy.KEEP and kind is Kind.PLAIN and record.writable and not record.mapped
+    if now.folder_gone and not anew and (kind is not Kind.LOG or policy is FilePolicy.REFUSE):
+        # The job may have closed other files there: it would rename half a checkpoint into place.
+        return Decision(record, Act.REFUSE, "it does not exist, and neither does its folder")
+    if kind is Kind.LOG and (now.renamed_to or not record.carried):
+        return _begin_anew(record)
+    if record.carried:
+        return Decision(record, Act.CREATE, "it is gone")
+    if now.renamed_to and kind in (Kind.PLAIN, Kind.DRAFT):
+        why = f"it was renamed to {now.renamed_to}, which stays as it is"
+        return Decision(record, Act.CREATE, why, record.sampled, now.renamed_to)
+    return _begin_anew(record) if anew else Decision(record, Act.REFUSE, "it does not exist")
+
+
+def _changed(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind, why: str) -> Decision:
+    if policy is FilePolicy.KEEP and kind not in (Kind.DATABASE, Kind.DRAFT):
         return Decision(record, Act.KEEP, why)
-    if policy is FilePolicy.REWIND:
-        if record.carried:
-            return Decision(record, Act.REWRITE, why)
-        if now.size >= record.size and now.same_prefix is not False:
-            return Decision(record, Act.REWIND, why, unproven)
-        why += "; cutting does not bring back what was overwritten, `--files keep` uses it as it is now"
-        return Decision(record, Act.REFUSE, why)
+    if kind in (Kind.DATABASE, Kind.IDLE_SQLITE):
+        why += "; it belongs to a database, which no longer fits the job's memory: start the job anew"
+        return Decision(record, Act.REFUSE, f"{why}, and take it with --stop next time")
+    rewound = _rewind(record, now, kind, why)
+    if policy is FilePolicy.REFUSE and rewound.act is not Act.REFUSE:
+        return Decision(record, Act.REFUSE, f"{why}; `--files rewind` {_REWINDING[rewound.act]}")
+    return rewound
+
+
+def _rewind(record: FileRecord, now: FileNow, kind: Kind, why: str) -> Decision:
+    # Cutting a mapped file would reach into the mappings of strangers.
+    if _only_grew(record, now) and not (record.carried and (record.mapped or now.same_prefix is None)):
+        return Decision(record, Act.REWIND, why, unproven=now.same_prefix is None)
+    if kind is Kind.LOG:  # rotated
+        return Decision(record, Act.KEEP, why)
+    if record.carried:
+        return Decision(record, Act.REWRITE, why)
+    return Decision(record, Act.REFUSE, f"{why}; the snapshot has no copy of what was overwritten")
+
+
+def _only_grew(record: FileRecord, now: FileNow) -> bool:
+    """Whether the file still begins with its bytes of the snapshot, or nothing suggests otherwise."""
+    if not now.exists or now.size < record.size:
+        return False
+    if now.same_prefix is None:
+        return record.sequential or now.mtime_ns == record.mtime_ns
+    return now.same_prefix
+
+
+def _redirect(record: FileRecord, now: FileNow, kind: Kind) -> Decision:
+    if kind is Kind.DATABASE and now.exists and (why := _difference(record, now)):
+        return _changed(record, now, FilePolicy.REFUSE, kind, why)  # the job opens its other files by name
+    if record.carried or _only_grew(record, now):
+        return Decision(record, Act.REDIRECT, unproven=now.same_prefix is None and not record.carried)
+    why = "its content as of the snapshot no longer exists, so it can't be copied"
     return Decision(record, Act.REFUSE, why)

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.snapshot import images
-from cw_snapshot.snapshot.file_evidence import absolute
+from cw_snapshot.snapshot.file_records import absolute
 
 _GHOST = 1
 """criu/images/remap-file-path.proto."""

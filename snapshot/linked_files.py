@@ -33,7 +33,7 @@ from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import ghosts, images, procfs
-from cw_snapshot.snapshot.file_evidence import absolute, under
+from cw_snapshot.snapshot.file_records import absolute, under
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.images import O_ACCMODE
 from cw_snapshot.snapshot.procfs import PROC, Descriptor, Mapping, ProcessGoneError

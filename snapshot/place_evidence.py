@@ -11,7 +11,7 @@ import ctypes
 import os
 import stat
 import struct
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
@@ -19,11 +19,8 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from cw_snapshot.snapshot import images
-from cw_snapshot.snapshot.file_evidence import StopEvidence, absolute, under
-
-VOLATILE = ("/tmp", "/run", "/dev/shm")
-"""What is in these lasts no longer than the machine runs, if so long."""
-_KERNEL_S_OWN = ("/proc/", "/sys/")
+from cw_snapshot.snapshot.file_records import KERNEL_S_OWN, FileRecord, absolute, is_volatile, under
+from cw_snapshot.snapshot.trusted_paths import look
 
 _ESTABLISHED = 1
 """include/net/tcp_states.h; such a socket has the name of the one that it was accepted from."""
@@ -76,11 +73,6 @@ class Place:
         return cls(**{**data, "need": Need(data["need"])})
 
 
-def is_volatile(path: str) -> bool:
-    """Whether it is below one of the places that everybody uses and that don't last."""
-    return any(path.startswith(f"{top}/") for top in VOLATILE)
-
-
 def imaged(folder: Path) -> list[Place]:
     """The places that criu's images in `folder` need, without those of what was deleted: criu makes them for
     a moment."""
@@ -91,7 +83,7 @@ def imaged(folder: Path) -> list[Place]:
             reg = entry.reg
             path = absolute(reg.name)
             need = {stat.S_IFDIR: Need.FOLDER, stat.S_IFIFO: Need.FIFO}.get(stat.S_IFMT(reg.mode))
-            if need and not path.startswith(_KERNEL_S_OWN):
+            if need and not path.startswith(KERNEL_S_OWN):
                 found[path] = Place(path, need, stat.S_IMODE(reg.mode))
         elif entry.HasField("usk") and (path := _bound(entry.usk)):
             perms = entry.usk.file_perms
@@ -108,21 +100,22 @@ def _bound(usk: Any) -> str:
     return os.path.normpath(PurePosixPath("/", usk.name_dir, name))
 
 
-def read(folder: Path, root: Path, began: float, files: StopEvidence) -> list[Place]:
-    """The places that criu's images need, with what the file system tells of them, and the folders in which
-    they are.
+def read(places: Iterable[Place], root: Path, began: float, files: Sequence[FileRecord]) -> list[Place]:
+    """Places with what the file system tells of them, and the folders in which they and the job's files are.
 
-    :param folder: criu's images.
     :param root: the job's file system root as we reach it.
     :param began: when the job did, in seconds since 1970.
     :param files: of the job; some are carried in the snapshot.
     """
-    places, kept = imaged(folder), {record.path for record in files.records if record.carried}
+    kept = {record.path for record in files if record.carried}
     found = {place.path: place for place in places}
-    for place in list(found.values()):
-        for number, parent in enumerate(map(str, PurePosixPath(place.path).parents)):
-            if is_volatile(parent) or (number == 0 and place.need is not Need.FOLDER):
-                found.setdefault(parent, Place(parent, Need.ABOVE, _PRIVATE, place.uid, place.gid, made=True))
+    below: list[Place | FileRecord] = [*found.values(), *(r for r in files if r.carried or r.writable)]
+    for one in below:
+        needs_parent = isinstance(one, Place) and one.need is not Need.FOLDER
+        for number, parent in enumerate(map(str, PurePosixPath(one.path).parents)):
+            if is_volatile(parent) or (number == 0 and needs_parent):
+                found.setdefault(parent, Place(parent, Need.ABOVE, _PRIVATE, one.uid, one.gid, made=True))
+    kept.update(found)
     known = (_seen(place, root, began, kept) for place in found.values())
     return sorted(known, key=lambda place: place.path)
 
@@ -130,16 +123,17 @@ def read(folder: Path, root: Path, began: float, files: StopEvidence) -> list[Pl
 def _seen(place: Place, root: Path, began: float, kept: Collection[str]) -> Place:
     path = under(root, place.path)
     try:
-        now = path.lstat()
+        now = look(place.path, root)
     except OSError:  # the job goes on, and may have removed it just now
         return place
     place = replace(place, mode=stat.S_IMODE(now.st_mode), uid=now.st_uid, gid=now.st_gid)
-    if place.need is not Need.FOLDER:
-        return replace(place, made=True)
-    if not place.volatile:
-        return place
+    if not place.volatile or place.need in (Need.FIFO, Need.SOCKET):
+        return replace(place, made=place.need is not Need.FOLDER)
+    own = (_born(path) or 0) >= began
+    if place.need is Need.ABOVE and not own:
+        return place  # the rest of it is not the job's
     entries = sum(1 for _ in _content(path, place.path, kept))
-    return replace(place, made=not entries or (_born(path) or 0) >= began, entries=entries)
+    return replace(place, made=own or not entries, entries=entries)
 
 
 def _content(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:

@@ -1,22 +1,23 @@
 """Making again, before a restore, what criu needs in the file system and what went with the job.
 
 Only what the job has evidently made itself is made again, and only in places that don't last
-(:data:`place_evidence.VOLATILE`); anything else that is missing is a refusal, before a task exists.
+(:data:`file_records.VOLATILE`); anything else that is missing is a refusal, before a task exists.
 """
 
 from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from pathlib import Path, PurePosixPath
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
 
 from cw_snapshot.snapshot import images
-from cw_snapshot.snapshot.file_evidence import FileRecord
+from cw_snapshot.snapshot.file_records import FileRecord
 from cw_snapshot.snapshot.file_rules import Act, Decision
-from cw_snapshot.snapshot.place_evidence import VOLATILE, Need, Place
+from cw_snapshot.snapshot.place_evidence import Need, Place
 from cw_snapshot.snapshot.socket_peers import unix_listeners
+from cw_snapshot.snapshot.trusted_paths import hold, look
 
 _KINDS = {
     Need.FOLDER: (stat.S_ISDIR, "directory"),
@@ -50,17 +51,17 @@ def _lost(place: Place) -> str:
     return f", and {place.entries} file(s) that it had are not in the snapshot" if place.entries else ""
 
 
-def decide_all(places: Iterable[Place], *, gone: bool = False, ours: bool = False) -> list[Decision]:
-    """Decide about every place; nothing is changed.
-
-    :param gone: whether to take for gone what does not last.
-    :param ours: whether it is the job itself that listens on its sockets.
-    """
-    listeners: Collection[str] = () if ours else unix_listeners(os.getpid())
+def decide_all(places: Iterable[Place]) -> list[Decision]:
+    """Decide about every place; nothing is changed."""
+    listeners = unix_listeners(os.getpid())
     decisions = []
     for place in places:
-        mode = None if gone and place.volatile else _mode(place.path)
-        act, why = decide(place, mode, busy=place.path in listeners)
+        try:
+            act, why = decide(place, look(place.path).st_mode, busy=place.path in listeners)
+        except FileNotFoundError:
+            act, why = decide(place, None)
+        except OSError as error:
+            act, why = Act.REFUSE, f"it can't be opened: {error.strerror}"
         decisions.append(Decision(_as_file(place), act, why))
     return decisions
 
@@ -68,12 +69,6 @@ def decide_all(places: Iterable[Place], *, gone: bool = False, ours: bool = Fals
 def _as_file(place: Place) -> FileRecord:
     """Places are told to the user, and refused, with the files."""
     return FileRecord(0, place.path, os.O_RDONLY, 0, 0, place.mode, place.uid, place.gid)
-
-
-def _mode(path: str) -> int | None:
-    with suppress(OSError):
-        return Path(path).stat().st_mode
-    return None
 
 
 def make(places: Sequence[Place], decisions: Sequence[Decision], notes: list[str]) -> None:
@@ -85,8 +80,9 @@ def make(places: Sequence[Place], decisions: Sequence[Decision], notes: list[str
     for place in sorted(places, key=lambda place: place.path):  # folders before what is in them
         decision = decided[place.path]
         if decision.act is Act.CREATE:
-            with _parent(place.path) as (parent, name), suppress(FileExistsError):
-                _make_one(place, parent, name)
+            path = Path(place.path)
+            with hold(path.parent, make=0o755) as parent, suppress(FileExistsError):
+                _make_one(place, parent.fd, path.name)
                 notes.append(f"made {place.path} again; {decision.why}")
 
 
@@ -117,24 +113,3 @@ def _make_one(place: Place, parent: int, name: str) -> None:
         os.fchmod(made, place.mode or 0o700)
     finally:
         os.close(made)
-
-
-@contextmanager
-def _parent(path: str) -> Iterator[tuple[int, str]]:
-    """The folder above a volatile place, and the place's name in it. Everybody can write there: no link that
-    somebody has put in the way is followed.
-
-    :raises OSError: there is one, or no folder.
-    """
-    top = next(top for top in VOLATILE if path.startswith(f"{top}/"))
-    *between, name = PurePosixPath(path).relative_to(top).parts
-    flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
-    parent = os.open(top, flags)
-    try:
-        for part in between:
-            below = os.open(part, flags | os.O_NOFOLLOW, dir_fd=parent)
-            os.close(parent)
-            parent = below
-        yield parent, name
-    finally:
-        os.close(parent)

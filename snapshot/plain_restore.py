@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot import family_images, images, mended_images, network_lock, procfs
-from cw_snapshot.snapshot.file_evidence import FileRecord
+from cw_snapshot.snapshot.file_io import FileSink
+from cw_snapshot.snapshot.file_records import FileRecord, leading
 from cw_snapshot.snapshot.file_restore import ImageEdit, edit_images
 from cw_snapshot.snapshot.pagemap import Runs
 from cw_snapshot.snapshot.plain_images import PagesImage, add_memory
-from cw_snapshot.snapshot.plain_script import CARRIED, LOCK, PlainTree, carried_name, leading, page, script
-from cw_snapshot.snapshot.restore import FileSink
+from cw_snapshot.snapshot.plain_script import CARRIED, LOCK, PlainTree, carried_name, page, script
 from cw_snapshot.snapshot.skeleton import (
     append_to_log,
     come_back_running,

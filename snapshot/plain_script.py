@@ -10,8 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from cw_snapshot.snapshot import place_evidence
-from cw_snapshot.snapshot.file_evidence import FileRecord
-from cw_snapshot.snapshot.file_rules import lead
+from cw_snapshot.snapshot.file_records import FileRecord, leading
 from cw_snapshot.snapshot.place_evidence import Need
 
 _PERMISSIONS = 0o7777
@@ -164,14 +163,6 @@ def _file_lines(files: Sequence[FileRecord]) -> list[str]:
         if record.carried or grows:
             there.append(f"there {copy} {record.mode & _PERMISSIONS:o} {record.uid}:{record.gid} {path}")
     return unchanged + there
-
-
-def leading(files: Sequence[FileRecord]) -> list[FileRecord]:
-    """One record of each file, the one that decides what is done with it."""
-    by_path: dict[str, list[FileRecord]] = {}
-    for record in files:
-        by_path.setdefault(record.path, []).append(record)
-    return [lead(records) for records in by_path.values()]
 
 
 def carried_name(record: FileRecord) -> str:

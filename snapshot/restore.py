@@ -43,16 +43,11 @@ from cw_snapshot.snapshot.addresses import AddressMap, rewrite
 from cw_snapshot.snapshot.criu_binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.criu_session import CriuSession, RestoringCriuDiedError
 from cw_snapshot.snapshot.dump_options import NO_BREAKPOINTS, restore_options
-from cw_snapshot.snapshot.file_evidence import FileRecord
-from cw_snapshot.snapshot.file_io import write_pieces
-from cw_snapshot.snapshot.file_restore import (
-    PourFile,
-    apply,
-    decide_all,
-    edit_images,
-    refuse_if_needed,
-)
+from cw_snapshot.snapshot.file_io import FileSink
+from cw_snapshot.snapshot.file_records import FileRecord
+from cw_snapshot.snapshot.file_restore import PourFile, apply, edit_images
 from cw_snapshot.snapshot.file_rules import Decision, FilePolicy
+from cw_snapshot.snapshot.file_survey import decide_all, outputs_of, refuse_if_needed
 from cw_snapshot.snapshot.findings import Finding, refusals, together
 from cw_snapshot.snapshot.guard import Guard
 from cw_snapshot.snapshot.launch import OFFERED_STDIO, Launched, host_pid, launch_restorer
@@ -67,7 +62,6 @@ from cw_snapshot.snapshot.skeleton import (
     pid_floor,
     rseq_areas,
 )
-from cw_snapshot.snapshot.vm_io import Piece
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "XDG_RUNTIME_DIR": "/run"}
@@ -92,27 +86,6 @@ class TasksNotStoppedError(CwError):
     """
 
     exit_code = ExitCode.ABORTED
-
-
-class FileSink:
-    """A file that takes the bytes of a stream, in any order (a PageSink)."""
-
-    def __init__(self, path: Path, size: int) -> None:
-        self._size = size
-        self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        os.ftruncate(self._fd, size)
-
-    def write(self, pieces: Sequence[Piece]) -> None:
-        start, data = pieces[-1]
-        if start + len(data) > self._size:  # the last page of a file is filled up with zeros
-            pieces = [*pieces[:-1], (start, memoryview(data)[: self._size - start])]
-        write_pieces(self._fd, pieces)
-
-    def zero(self, start: int, nbytes: int) -> None:
-        """A new file is zero where nothing was written."""
-
-    def close(self) -> None:
-        os.close(self._fd)
 
 
 class NodeRestore:
@@ -189,10 +162,16 @@ class NodeRestore:
         findings += listening.findings(sockets)
         if bad := refusals(findings):
             raise RestoreRefusedError(evidence=[str(f) for f in together(bad)])
-        self._decisions = decide_all(self._files, policy, redirect_to=redirect_to, own_log=str(self._output))
+        self._decisions = decide_all(
+            self._files,
+            policy,
+            redirect_to=redirect_to,
+            own_log=str(self._output),
+            outputs=outputs_of(self._metadata["stdio"]),
+        )
         self._place_decisions = place_restore.decide_all(self._places)
         decisions = [*self._decisions, *self._place_decisions]
-        refuse_if_needed(decisions, ())
+        refuse_if_needed(decisions)
         return findings, decisions
 
     def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:

@@ -28,12 +28,10 @@ from typing import Any
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot import (
     describe,
-    file_evidence,
     images,
     linked_files,
     mended_images,
     phases,
-    place_evidence,
     preflight,
     procfs,
     room,
@@ -45,7 +43,6 @@ from cw_snapshot.snapshot.criu_binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.criu_session import Callback, CriuSession, CriuTimeoutError
 from cw_snapshot.snapshot.dump_session import give_up_dump, start_dump
 from cw_snapshot.snapshot.entering import entrance
-from cw_snapshot.snapshot.file_evidence import StopEvidence
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.guard import Guard, NoGuardError, claim, put_right
 from cw_snapshot.snapshot.image_streams import image_streams
@@ -55,6 +52,7 @@ from cw_snapshot.snapshot.phases import Limits, PauseTimes
 from cw_snapshot.snapshot.predict import JobFacts
 from cw_snapshot.snapshot.shadow_pages import ShadowPages, Stream
 from cw_snapshot.snapshot.take_errors import ShadowMakerFailedError
+from cw_snapshot.snapshot.taken_files import TakenFiles
 from cw_snapshot.snapshot.task_memory import TaskMemory
 from cw_snapshot.snapshot.tree import Tree
 from cw_snapshot.snapshot.vm_flags import Foresight
@@ -101,8 +99,7 @@ class NodeTake:
         self._hold: socket.socket | None = None
         self._pages: ShadowPages | None = None
         self._memory: dict[int, TaskMemory] = {}
-        self._evidence = StopEvidence([], {})
-        self._places: list[place_evidence.Place] = []
+        self._files = TakenFiles(self._root_dir, goes_on=limits.pause is not None)
         self._processes: list[dict[str, Any]] = []
         self._threads: list[tuple[int, int]] = []
         self._root_facts: describe.RootFacts | None = None
@@ -245,11 +242,7 @@ class NodeTake:
             self._memory[member.ns_pid] = memory
         self.notes += mended_images.while_stopped(self._images, self._root_dir)
         mapped = {path for seen in self._foresight.values() for path in seen.files_written}
-        mapped |= linked_files.written(self._images)
-        found = file_evidence.records(self._images)
-        self._evidence = file_evidence.at_stop(
-            found, self._root_dir, mapped, lambda: self._left(timedelta.max)
-        )
+        self._files.at_stop(self._images, mapped, lambda: self._left(timedelta.max))
 
     def shadow(self) -> None:
         """Answer post-dump: criu's exit hook makes the shadows, then criu is done. Where a shadow
@@ -315,14 +308,14 @@ class NodeTake:
     def streams(self) -> list[Stream]:
         """Everything the repository has to store. Sources of memory are valid until :meth:`end`."""
         assert self._journal is not None and self._watch is not None and self._root_facts is not None
-        began = self._root_facts.began
-        self._places = place_evidence.read(self._images, self._root_dir, began, self._evidence)
         made = {e.pid: e.shadow for e in self._journal.entries() if e.state is State.SHADOWED}
         self._pages = ShadowPages(self._space, made, self._limits.open, self._watch)
+        written = {v.file_id for m in self._memory.values() for v in m.mappings if v.writes_to_file}
+        carried = self._files.carry(self._images, written, self._root_facts)
         pages = self._pages.streams(self._memory, self._images)
         skeleton.enter_anew(self._images, self._journal.entered_anew())
         self.notes += mended_images.at_leisure(self._images)
-        return pages + image_streams(self._images, self._evidence.carried)
+        return pages + image_streams(self._images, carried)
 
     def lost_to(self, error: Exception) -> CwError | None:
         """What has destroyed a shadow, where an error after `go` may come from that; else None."""
@@ -335,16 +328,15 @@ class NodeTake:
 
     def metadata(self) -> dict[str, Any]:
         """The manifest's metadata; digests what could wait for the job to go on."""
-        written = {v.file_id for m in self._memory.values() for v in m.mappings if v.writes_to_file}
-        files = file_evidence.after_go(self._evidence, self._root_dir, written)
         assert self._root_facts is not None and self._pages is not None
+        self.notes += self._files.complete(self._root_facts)
         return describe.metadata(
             self._images,
             self.tree,
             self._criu,
             self._processes,
-            files,
-            self._places,
+            self._files.records,
+            self._files.places,
             self._root_facts,
             self._pages.families,
         )

@@ -13,7 +13,7 @@ from dataclasses import MISSING, dataclass, fields
 from typing import Any
 
 from cw_snapshot.snapshot.describe import SCHEMA
-from cw_snapshot.snapshot.file_evidence import FileRecord
+from cw_snapshot.snapshot.file_records import FileRecord
 from cw_snapshot.snapshot.place_evidence import Need
 
 _LARGEST = (1 << 63) - 1

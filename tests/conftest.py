@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -74,6 +75,13 @@ def engine(tmp_path: Path, criu_variant: Variant) -> Iterator[Engine]:
         yield made
     finally:
         made.clean_up()
+
+
+@pytest.fixture
+def lasting() -> Iterator[Path]:
+    """A folder whose files a snapshot expects to stay, unlike those in /tmp."""
+    with tempfile.TemporaryDirectory(prefix="cw-test-", dir="/var/tmp") as made:
+        yield Path(made)
 
 
 @pytest.fixture(scope="session")

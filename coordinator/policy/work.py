@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.policy.memory import Story, Task
 from cw_snapshot.coordinator.policy.rules import Rules
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import ExitCode
+from cw_snapshot.snapshot.findings import Finding, together
 from cw_snapshot.storage.commit import snapshot_time
 
 SCHEMA = "cw-snapshot/policy-event/1"
@@ -86,6 +87,7 @@ class RealWork(Work):
         if config is not None:
             self._environment["CW_SNAPSHOT_CONFIG"] = str(config.absolute())
         self._tell = tell
+        self._warned: dict[str, set[str]] = {}
 
     async def do(self, task: Task, job: str, rules: Rules, why: Why, story: Story) -> Outcome:
         if task is Task.TAKE:
@@ -139,11 +141,21 @@ class RealWork(Work):
         story.stored_bytes = pages.get("stored_bytes", 0)
         paused = "" if pause is None else f", paused {pause * 1e3:.0f} ms"
         self._tell(f"{run.job}: took {report['snapshot']} ({run.why}{paused})")
+        self._warn(run.job, report)
         if failed := await self._hooks(run.rules.hooks.after, run, run.event("after", take=report)):
             self._tell(f"{run.job}: {failed}")
         await self._worked(run, take=report)
         if run.rules.retention is not None:
             await self._keep(run, run.rules.retention)
+
+    def _warn(self, job: str, report: Mapping[str, Any]) -> None:
+        """Log the findings of a take, except kinds that the take before had too."""
+        parts = [report, *report.get("node_facts", {}).values()]
+        found = together(Finding.from_json(one) for part in parts for one in part.get("findings", []))
+        for finding in found:
+            if finding.code not in self._warned.get(job, ()):
+                self._tell(f"{job}: warning: {finding}")
+        self._warned[job] = {finding.code for finding in found}
 
     async def _keep(self, run: _Run, retention: Retention) -> None:
         run = replace(run, task=_RETENTION, why=_RETENTION)

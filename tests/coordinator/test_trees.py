@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.trees import open_tree
-from cw_snapshot.snapshot.file_evidence import FileRecord
+from cw_snapshot.snapshot.file_records import FileRecord
 from cw_snapshot.storage.broker import LocalBroker
 from cw_snapshot.storage.directory import DirectoryBackend
 from cw_snapshot.storage.errors import ManifestDamagedError, UnsupportedFormatError

@@ -111,6 +111,20 @@ def test_one_tree_that_can_not_be_taken(cluster: Cluster, undisturbed: Losses) -
     assert cluster.finish() == undisturbed
 
 
+def test_stop_spares_all_trees_when_one_could_not_be_restored(cluster: Cluster, lasting: Path) -> None:
+    engine, feed = cluster.engine, lasting / "feed"
+    feed.touch()
+    cluster.train(
+        "n1,n2", "sh", "-c", 'exec "$@" 7< "$0"', feed, sys.executable, run=("--nproc-per-node", "1")
+    )
+    engine.other_process(["sh", "-c", "while :; do echo; done >> feed"], cwd=lasting)
+    done = engine.run("take", "train", "--stop", "--json")
+    engine.end_others()
+    assert (done.code, done.json["code"]) == (4, "not-ended")
+    assert f"{feed}: it grew" in done.json["evidence"][0]
+    cluster.wait_steps(3)
+
+
 def test_what_a_take_would_cost(cluster: Cluster, undisturbed: Losses) -> None:
     cluster.train("n1,n2", run=("--nproc-per-node", "1"))
     planned = cluster.engine.ok("take", "train", "--plan", "--json").json
@@ -119,7 +133,7 @@ def test_what_a_take_would_cost(cluster: Cluster, undisturbed: Losses) -> None:
     assert planned["pause_seconds"] == max(pauses.values()) > 0
     text = cluster.engine.ok("take", "train", "--plan").out
     assert "train on 2 nodes" in text
-    assert "findings      none" in text  # the connections between them lead outside for neither
+    assert "outside the job" not in text  # the connections between them lead outside for neither
     assert not cluster.engine.ok("list", "--json").json["snapshots"]
     assert cluster.finish() == undisturbed
 

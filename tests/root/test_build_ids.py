@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from cw_snapshot.coordinator.trees import open_tree
-from cw_snapshot.snapshot import file_evidence
+from cw_snapshot.snapshot import file_records
 from cw_snapshot.snapshot.build_ids import build_id
 from cw_snapshot.storage.repository import Repository
 from tests.elf import damaged
@@ -38,7 +38,7 @@ def test_criu_finds_the_same_in_broken_files(engine: Engine) -> None:
     reader = open_tree(repository, repository.read_commit(repository.find("latest:reader")).nodes[0].ref)
     for name, data in reader.read_files(["image/files.img"]).items():
         (images / name.removeprefix("image/")).write_bytes(data)
-    found = {r.path: r.build_id for r in file_evidence.records(images) if r.path.startswith(str(folder))}
+    found = {r.path: r.build_id for r in file_records.records(images) if r.path.startswith(str(folder))}
     assert len(found) == 700
     assert len(set(found.values())) > 100
     assert found == {str(path): build_id(path) for path in folder.iterdir()}

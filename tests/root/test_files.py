@@ -95,11 +95,9 @@ def test_keep(engine: Engine) -> None:
     assert after == list(range(after[0], after[0] + len(after)))
     assert after[0] < before[-1], "and the job goes on behind them from its snapshot"
     out.unlink()
-    done = engine.run("restore", "latest:writer")
-    assert done.code == 3
-    assert "`--files keep` lets the job begin it anew" in done.err
-    engine.restore("latest:writer", "--files", "keep")
-    eventually("it begins anew", lambda: out.exists() and numbers(out)[:1] == after[:1])
+    engine.restore("latest:writer")
+    eventually("it writes on in the snapshot's copy", lambda: len(numbers(out)) > after[0])
+    assert consecutive(["-1", *map(str, numbers(out))])
 
 
 def test_redirect(engine: Engine) -> None:
@@ -148,8 +146,8 @@ def test_a_changed_input_is_always_a_refusal(engine: Engine) -> None:
     engine.restore("latest:writer", "--files", "keep")
 
 
-def test_a_missing_folder_is_a_refusal(engine: Engine) -> None:
-    home = engine.folder / "home"
+def test_a_missing_folder_is_a_refusal(engine: Engine, lasting: Path) -> None:
+    home = lasting / "home"
     home.mkdir()
     engine.job("here", [sys.executable, "-c", "import time; print(1, flush=True); time.sleep(600)"], cwd=home)
     eventually("it began", lambda: engine.log("here") == ["1"])

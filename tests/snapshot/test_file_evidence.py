@@ -13,25 +13,14 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
-from cw_snapshot.snapshot import carried_files, file_evidence, job_facts, procfs, tree
+from cw_snapshot.snapshot import carried_files, file_evidence, file_records, job_facts, procfs, tree
 from cw_snapshot.snapshot.build_ids import build_id
 from cw_snapshot.snapshot.carried_files import CarriedBytes
-from cw_snapshot.snapshot.file_evidence import (
-    FileRecord,
-    PauseSpentError,
-    SharedFileMissedError,
-    StopEvidence,
-)
-from cw_snapshot.snapshot.file_restore import (
-    FilesDifferError,
-    ImageEdit,
-    PourFile,
-    apply,
-    decide_all,
-    observe,
-    refuse_if_needed,
-)
+from cw_snapshot.snapshot.file_evidence import PauseSpentError, SharedFileMissedError, StopEvidence
+from cw_snapshot.snapshot.file_records import FileRecord
+from cw_snapshot.snapshot.file_restore import ImageEdit, PourFile, apply
 from cw_snapshot.snapshot.file_rules import Act, FilePolicy
+from cw_snapshot.snapshot.file_survey import FilesDifferError, decide_all, observe, refuse_if_needed
 
 ROOT = Path("/")
 
@@ -42,19 +31,27 @@ def record(path: Path, flags: int = 1, **more: object) -> FileRecord:
     return replace(made, **more)  # type: ignore[arg-type]
 
 
+@pytest.fixture
+def tmp_path(lasting: Path) -> Path:
+    return lasting
+
+
+def completed(found: StopEvidence, written: set[int]) -> list[FileRecord]:
+    return file_evidence.after_go(file_evidence.soon_after(found, ROOT, written), ROOT)
+
+
 def evidence(path: Path, flags: int = 1, mapped: bool = False) -> FileRecord:
     found = file_evidence.at_stop([record(path, flags)], ROOT, {str(path)} if mapped else set())
-    return file_evidence.after_go(found, ROOT, {1} if mapped else set())[0]
+    return replace(completed(found, {1} if mapped else set())[0], carried="")  # as if it were larger
 
 
-def nothing(_: FileRecord, target: Path) -> None:
+def nothing(_: FileRecord, target: int) -> None:
     raise AssertionError(target)
 
 
 def from_memory(found: StopEvidence) -> PourFile:
-    def pour(record: FileRecord, target: Path) -> None:
-        with target.open("xb") as file:
-            file.write(content(found.carried[record.carried]))
+    def pour(record: FileRecord, target: int) -> None:
+        os.write(target, content(found.carried[record.carried]))
 
     return pour
 
@@ -84,7 +81,7 @@ def test_holes_are_not_carried(shared_memory: Path) -> None:
     (carried,) = found.carried.values()
     assert sum(size for _, size in carried.runs()) == 4 * 4096
     assert content(carried) == shared_memory.read_bytes()
-    (seen,) = file_evidence.after_go(found, ROOT, {1})
+    (seen,) = completed(found, {1})
     assert not seen.sampled
     assert decide_all([replace(seen, mtime_ns=1)], FilePolicy.REFUSE)[0].act is Act.USE
     with shared_memory.open("r+b") as file:
@@ -161,9 +158,9 @@ def test_a_file_that_changes_while_it_is_digested_is_not_known(tmp_path: Path) -
     path.write_bytes(os.urandom((1 << 20) + 1))
     stopped = file_evidence.at_stop([record(path)], ROOT, set())
     assert stopped.records[0].digest == "", "too large to be read during the stop"
-    assert file_evidence.after_go(stopped, ROOT, set())[0].digest
+    assert completed(stopped, set())[0].digest
     path.write_bytes(b"changed")
-    assert file_evidence.after_go(stopped, ROOT, set())[0].digest == ""
+    assert completed(stopped, set())[0].digest == ""
 
 
 def test_a_file_that_is_replaced_before_it_is_digested_is_not_known(tmp_path: Path) -> None:
@@ -173,19 +170,19 @@ def test_a_file_that_is_replaced_before_it_is_digested_is_not_known(tmp_path: Pa
     other.write_bytes(b"as it is!")
     times = path.stat().st_atime_ns, path.stat().st_mtime_ns
     other.replace(path)
-    (seen,) = file_evidence.after_go(stopped, ROOT, set())
+    (seen,) = completed(stopped, set())
     assert (seen.digest, seen.mtime_ns) == ("", times[1])
     (decision,) = decide_all([seen], FilePolicy.REFUSE)
     assert decision.act is Act.REFUSE
     assert "replaced or written to" in decision.why
     os.utime(path, ns=times)
-    assert file_evidence.after_go(stopped, ROOT, set())[0].digest == "", "times alone do not make it the same"
+    assert completed(stopped, set())[0].digest == "", "times alone do not make it the same"
 
 
 def test_a_name_that_is_not_utf_8(tmp_path: Path) -> None:
     path = tmp_path / os.fsdecode(b"caf\xe9")
     path.write_text("before")
-    assert file_evidence.absolute(os.fsencode(path)) == str(path)
+    assert file_records.absolute(os.fsencode(path)) == str(path)
     seen = evidence(path)
     path.write_text("before and after")
     edits = apply(
@@ -223,8 +220,8 @@ def test_a_file_that_can_t_be_rewritten_stays_as_it_is(shared_memory: Path) -> N
     shared_memory.write_bytes(b"other!")
     decisions = decide_all(found.records, FilePolicy.REWIND)
 
-    def fails(_: FileRecord, target: Path) -> None:
-        target.write_bytes(b"sh")
+    def fails(_: FileRecord, target: int) -> None:
+        os.write(target, b"sh")
         raise OSError("no space")
 
     notes: list[str] = []
@@ -266,13 +263,13 @@ def test_a_file_that_was_mapped_in_the_last_moment(tmp_path: Path) -> None:
     on_disk = tmp_path / "mapped"
     on_disk.write_bytes(b"x")
     seen = file_evidence.at_stop([record(on_disk, flags=0)], ROOT, set())
-    assert file_evidence.after_go(seen, ROOT, {1})[0].digest == "", "its content can't be proved"
+    assert completed(seen, {1})[0].digest == "", "its content can't be proved"
     in_memory = Path(f"/dev/shm/cw-test-late-{os.getpid()}")
     in_memory.write_bytes(b"x")
     try:
         seen = file_evidence.at_stop([record(in_memory, flags=0)], ROOT, set())
         with pytest.raises(SharedFileMissedError):
-            file_evidence.after_go(seen, ROOT, {1})
+            completed(seen, {1})
     finally:
         in_memory.unlink()
 
@@ -322,7 +319,7 @@ def test_rewind_saves_the_tail(tmp_path: Path) -> None:
     edits = apply(decisions, pour=nothing, redirect_to=None, tag="snap", notes=notes)
     assert path.read_text() == "before"
     assert (tmp_path / "out.cw-tail-snap").read_text() == " and after"
-    assert edits == {}
+    assert edits == {1: ImageEdit(any_size=True)}
     assert "out.cw-tail-snap" in notes[0]
 
 
@@ -366,8 +363,7 @@ def test_a_refusal_lists_every_file(tmp_path: Path) -> None:
     paths[0].write_text("before and after")
     paths[1].unlink()
     with pytest.raises(FilesDifferError) as caught:
-        refuse_if_needed(decide_all(seen, FilePolicy.REFUSE), ["/nowhere"])
+        refuse_if_needed(decide_all(seen, FilePolicy.REFUSE))
     text = "\n".join(caught.value.evidence)
     assert "one: it grew from 6 to 16 bytes" in text
     assert "two: it does not exist" in text
-    assert "/nowhere" in text

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot import file_io
-from cw_snapshot.snapshot.restore import FileSink
+from cw_snapshot.snapshot.file_io import FileSink
 
 
 def test_more_parts_than_one_call_takes(tmp_path: Path) -> None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
-from cw_snapshot.snapshot.file_evidence import FileRecord
-from cw_snapshot.snapshot.file_rules import Act, FileNow, FilePolicy, decide, lead
+from cw_snapshot.snapshot.file_kinds import Kind, kind_of
+from cw_snapshot.snapshot.file_records import FileRecord, lead
+from cw_snapshot.snapshot.file_rules import Act, FileNow, FilePolicy, decide
 
 READ = FileRecord(1, "/data", flags=0, pos=0, size=100, mode=0o100644, mtime_ns=5, digest="d")
 LIBRARY = replace(READ, path="/lib.so", build_id="aa", digest="")
@@ -84,8 +86,8 @@ def test_with_a_choice(policy: FilePolicy, record: FileRecord, now: FileNow, act
 
 @pytest.mark.parametrize("policy", FilePolicy)
 def test_the_log_that_we_gave_the_job_is_never_chosen_about(policy: FilePolicy) -> None:
-    assert decide(APPEND, GROWN, policy, own_log=True).act is Act.APPEND
-    assert decide(APPEND, GONE, policy, own_log=True).act is Act.CREATE_EMPTY
+    assert decide(APPEND, GROWN, policy, Kind.OWN_LOG).act is Act.APPEND
+    assert decide(APPEND, GONE, policy, Kind.OWN_LOG).act is Act.CREATE_EMPTY
 
 
 def test_what_was_not_proved_is_said() -> None:
@@ -99,7 +101,61 @@ def test_the_record_that_writes_leads() -> None:
     assert lead([READ, MAPPED]) is MAPPED
 
 
-def test_what_cutting_cannot_bring_back_has_another_way() -> None:
-    decision = decide(WRITE, OVERWRITTEN, FilePolicy.REWIND)
-    assert decision.act is Act.REFUSE
-    assert "--files keep" in decision.why
+RECORDS = (READ, WRITE, APPEND, MAPPED, CARRIED, replace(WRITE, pos=7), replace(WRITE, carried="file/0"))
+CHANGES = (GROWN, OVERWRITTEN, UNKNOWN, replace(UNKNOWN, size=0), replace(UNKNOWN, size=150))
+
+
+def test_a_refusal_recommends_only_what_works_and_loses_nothing() -> None:
+    recommended = 0
+    for record, now, kind, policy in product(RECORDS, (*CHANGES, GONE), Kind, FilePolicy):
+        why = decide(record, now, policy, kind).why
+        assert "keep" not in why
+        if "--files rewind" in why:
+            recommended += 1
+            act = decide(record, now, FilePolicy.REWIND, kind).act
+            assert act in (Act.REWIND, Act.REWRITE) or (act, kind) == (Act.KEEP, Kind.LOG)
+    assert recommended
+
+
+def test_no_choice_continues_on_a_changed_database_or_keeps_a_changed_draft() -> None:
+    for record, now, policy in product(RECORDS, CHANGES, FilePolicy):
+        assert decide(record, now, policy, Kind.DATABASE).act is Act.REFUSE
+        assert decide(record, now, policy, Kind.DRAFT).act not in (Act.KEEP, Act.APPEND, Act.USE)
+    assert decide(WRITE, GONE, FilePolicy.KEEP, Kind.DRAFT).act is Act.REFUSE
+    assert decide(WRITE, GROWN, FilePolicy.KEEP, Kind.IDLE_SQLITE).act is Act.KEEP
+
+
+def test_no_log_stops_an_unattended_restore() -> None:
+    others = (GONE, replace(GONE, folder_gone=True), replace(SAME, size=0, mode=0o100640))
+    for record, now in product((WRITE, APPEND), (*CHANGES, *others)):
+        assert decide(record, now, FilePolicy.REWIND, Kind.LOG).act is not Act.REFUSE
+
+
+def test_cutting_does_not_rewind_what_was_written_in_place() -> None:
+    for record in (MAPPED, replace(WRITE, pos=7)):
+        assert decide(record, UNKNOWN, FilePolicy.REWIND).act is Act.REFUSE
+
+
+def test_a_folder_that_is_gone_is_not_made_up_around_one_file() -> None:
+    assert decide(CARRIED, replace(GONE, folder_gone=True), FilePolicy.REWIND).act is Act.REFUSE
+
+
+@pytest.mark.parametrize(
+    ("kind", "paths"),
+    [
+        (
+            Kind.LOG,
+            "/a/train.log /a/log.txt /a/rank0.err /a/events.out.tfevents.17.n1 /a/20261225.log /a/out",
+        ),
+        (Kind.DRAFT, "/a/last.ckpt.tmp /a/tmpx8_k1 /a/.tmpAb3 /a/blob.incomplete /a/model.pt.part"),
+        (
+            Kind.DATABASE,
+            "/a/t /a/t-wal /pg/base/5/16384_fsm /pg/pg_wal/00000001000A /a/000003.log /a/data.mdb",
+        ),
+        (Kind.PLAIN, "/a/catalog /a/part-00000 /a/x.template /a/my-shm /dev/shm/x.db /a/results.csv"),
+    ],
+)
+def test_kinds(kind: Kind, paths: str) -> None:
+    for path in paths.split():
+        record = replace(WRITE, path=path)
+        assert kind_of(record, paths=paths.split(), outputs={"/a/out"}, sqlite=False) is kind, path

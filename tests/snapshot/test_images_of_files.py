@@ -7,7 +7,7 @@ import stat
 import struct
 from pathlib import Path
 
-from cw_snapshot.snapshot import file_evidence, ghosts, images
+from cw_snapshot.snapshot import file_records, ghosts, images
 from cw_snapshot.snapshot.criu_binary import Criu
 from cw_snapshot.snapshot.restore import NodeRestore
 
@@ -53,8 +53,8 @@ def test_what_is_evidence(tmp_path: Path) -> None:
         8: (b"/caf\xe9", REG),
     }
     write(tmp_path, names, [(4, 1, 1), (7, 2, 1)])
-    assert [r.path for r in file_evidence.records(tmp_path)] == ["/data", "/caf\udce9"]
-    assert file_evidence.directories(tmp_path) == ["/home"]
+    assert [r.path for r in file_records.records(tmp_path)] == ["/data", "/caf\udce9"]
+    assert file_records.directories(tmp_path) == ["/home"]
 
 
 def test_ghosts_are_called_as_criu_does(tmp_path: Path) -> None:
@@ -80,7 +80,7 @@ def test_a_failed_restore_removes_its_ghosts(tmp_path: Path) -> None:
     """criu does so itself, unless it was killed."""
     ghost = tmp_path / "x.cr.1.ghost"
     ghost.touch()
-    node = NodeRestore({"files": []}, criu=Criu(Path("criu"), (4, 1), Path()))
+    node = NodeRestore({"files": [], "places": []}, criu=Criu(Path("criu"), (4, 1), Path()))
     node._ghosts = [ghost]
     node.abort()
     assert not ghost.exists()

@@ -56,7 +56,6 @@ def test_a_socket_on_which_somebody_else_listens_is_not_taken_away(top: Path) ->
             stale.bind(places[1].path)
             stale.listen()
         assert [d.act for d in place_restore.decide_all(places)] == [Act.REFUSE, Act.USE]
-        assert [d.act for d in place_restore.decide_all(places, ours=True)] == [Act.USE, Act.USE]
 
 
 def test_they_are_made_with_owner_and_mode(top: Path) -> None:
@@ -77,10 +76,13 @@ def test_they_are_made_with_owner_and_mode(top: Path) -> None:
 def test_no_link_is_followed_that_somebody_has_put_in_the_way(top: Path) -> None:
     elsewhere = top / "elsewhere"
     elsewhere.mkdir()
-    (top / "link").symlink_to(elsewhere)
+    top.chmod(0o777)
     places = [Place(f"{top}/link/made", Need.FOLDER, made=True)]
-    with pytest.raises(OSError):
-        place_restore.make(places, place_restore.decide_all(places), [])
+    decided = place_restore.decide_all(places)
+    (top / "link").symlink_to(elsewhere)
+    assert "symbolic link" in place_restore.decide_all(places)[0].why
+    with pytest.raises(OSError, match="symbolic link"):
+        place_restore.make(places, decided, [])
     assert list(elsewhere.iterdir()) == []
 
 

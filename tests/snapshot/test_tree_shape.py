@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot import describe, tree
-from cw_snapshot.snapshot.file_evidence import FileRecord
+from cw_snapshot.snapshot.file_records import FileRecord
 from cw_snapshot.snapshot.tree_shape import Fault, fault_in
 from tests.tree_facts import tree_facts
 

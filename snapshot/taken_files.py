@@ -1,0 +1,48 @@
+"""The files and folders of one tree, through the phases of its take."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from datetime import timedelta
+from pathlib import Path
+
+from cw_snapshot.snapshot import file_evidence, file_records, linked_files, place_evidence, restorability
+from cw_snapshot.snapshot.carried_files import CarriedBytes
+from cw_snapshot.snapshot.describe import RootFacts
+from cw_snapshot.snapshot.file_survey import outputs_of
+from cw_snapshot.snapshot.findings import Finding
+
+
+class TakenFiles:
+    """The methods are called in their order here.
+
+    :param root: the job's file system root as we reach it.
+    :param goes_on: the job runs on after the take.
+    """
+
+    def __init__(self, root: Path, *, goes_on: bool) -> None:
+        self._root = root
+        self._goes_on = goes_on
+        self._evidence = file_evidence.StopEvidence([], {})
+        self.records: list[file_records.FileRecord] = []
+        self.places: list[place_evidence.Place] = []
+
+    def at_stop(self, images: Path, mapped: Collection[str], left: Callable[[], timedelta]) -> None:
+        """In the pause; see :func:`file_evidence.at_stop`."""
+        mapped = {*mapped, *linked_files.written(images)}
+        self._evidence = file_evidence.at_stop(file_records.records(images), self._root, mapped, left)
+
+    def carry(self, images: Path, written: Collection[int], job: RootFacts) -> dict[str, CarriedBytes]:
+        """Right after the pause: the bytes to store, by stream name; see :func:`file_evidence.soon_after`."""
+        quiet = job.began if self._goes_on else math.inf
+        self._evidence = file_evidence.soon_after(self._evidence, self._root, written, quiet_before=quiet)
+        needed = place_evidence.imaged(images)
+        self.places = place_evidence.read(needed, self._root, job.began, self._evidence.records)
+        return self._evidence.carried
+
+    def complete(self, job: RootFacts) -> list[Finding]:
+        """Finish :attr:`records`. Returns what would stand in the way of a restore."""
+        self.records = file_evidence.after_go(self._evidence, self._root)
+        outputs = outputs_of(job.stdio)
+        return restorability.findings(self.records, self.places, self._root, outputs, goes_on=self._goes_on)
