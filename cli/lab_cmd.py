@@ -12,7 +12,7 @@ from cw_snapshot.cli.groups import Group
 from cw_snapshot.cli.tables import print_table
 from cw_snapshot.coordinator.state import require_root
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.lab import labs, namespaces, network
+from cw_snapshot.lab import host_names, labs, namespaces, network
 from cw_snapshot.lab.labs import Lab
 
 
@@ -33,7 +33,7 @@ def lab_command() -> None:
 
     \b
     cw-snapshot lab up --nodes 4 --nics 2
-    cw-snapshot lab exec n1 -- ping -c 1 10.71.0.2
+    cw-snapshot lab exec n1 -- ping -c 1 n2
     cw-snapshot lab cut n1 eth0
     cw-snapshot lab down
     """
@@ -85,7 +85,8 @@ def down_command(context: Context, name: str) -> None:
 def exec_command(name: str, node: str, words: tuple[str, ...]) -> None:
     """Run a command on a node; ends with the status of that command."""
     require_root()
-    enter = namespaces.entering(labs.find(name).node(node).namespace)
+    lab = labs.find(name)
+    enter = host_names.entering(lab.plan, lab.folder, lab.node(node))
     try:
         os.execvp(enter[0], [*enter, *words])
     except OSError as error:

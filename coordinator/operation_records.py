@@ -176,9 +176,11 @@ def standing(record: Mapping[str, Any]) -> str:
     command = record.get("command")
     if command and lives(**command):
         return RUNNING
+    if command and command["boot"] == boot_id() and command.get("space"):
+        # This machine, under whatever name: the nodes of a lab have their own.
+        return DIED if seen_from_here(command["space"]) else ELSEWHERE
     there = record.get("who", {}).get("host")
-    out_of_sight = command and command["boot"] == boot_id() and not seen_from_here(command.get("space", 0))
-    return ELSEWHERE if out_of_sight or (there and there != host()) else DIED
+    return ELSEWHERE if there and there != host() else DIED
 
 
 def running_restore(state_dir: Path, job: str) -> str | None:

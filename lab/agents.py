@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.lab import namespaces
+from cw_snapshot.lab import host_names, namespaces
 from cw_snapshot.lab.plan import LabPlan, Node
 
 PORT = 7431
@@ -60,7 +60,7 @@ def start_missing(plan: LabPlan, folder: Path) -> list[str]:
     """
     missing = [node for node in plan.members if running(folder, node) is None]
     with ExitStack() as pipes:
-        started = [(node, pipes.enter_context(_start(folder, node))) for node in missing]
+        started = [(node, pipes.enter_context(_start(plan, folder, node))) for node in missing]
         for node, agent in started:
             assert agent.stdout is not None
             if agent.stdout.readline() != "ready\n":
@@ -71,7 +71,7 @@ def start_missing(plan: LabPlan, folder: Path) -> list[str]:
     return [node.name for node in missing]
 
 
-def _start(folder: Path, node: Node) -> subprocess.Popen[str]:
+def _start(plan: LabPlan, folder: Path, node: Node) -> subprocess.Popen[str]:
     own = node_folder(folder, node)
     own.mkdir(mode=0o700, parents=True, exist_ok=True)
     certificates = certificates_folder(folder)
@@ -85,7 +85,7 @@ def _start(folder: Path, node: Node) -> subprocess.Popen[str]:
     entered = ["bash", "-c", f'exec "$@" {locks}', "bash"]
     with (own / "agent.log").open("a") as log:
         return subprocess.Popen(
-            [*namespaces.entering(node.namespace), *entered, sys.executable, *_AGENT, *map(str, words)],
+            [*host_names.entering(plan, folder, node), *entered, sys.executable, *_AGENT, *map(str, words)],
             pass_fds=[*namespaces.inherited],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

@@ -1,0 +1,39 @@
+"""The host names of a lab's nodes, for programs that find their peers by name."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from cw_snapshot.lab import namespaces
+from cw_snapshot.lab.plan import LabPlan, Node
+
+_HOSTS = Path("/etc/hosts")
+_BECOME = f'hostname "$1" && mount --no-mtab --bind "$2" {_HOSTS} && shift 2 && exec "$@"'
+
+
+def hosts(plan: LabPlan, machine: str) -> str:
+    """A node's hosts(5): each node at its first NIC, which jobs use, then the machine's other names."""
+    nodes = {node.name: node.nics[0].ipv4.ip for node in plan.members}
+    lines = [f"{address} {name}" for name, address in nodes.items()]
+    for line in machine.splitlines():
+        words = [word for word in line.partition("#")[0].split() if word.lower() not in nodes]
+        if len(words) > 1:
+            lines.append(" ".join(words))
+    return "\n".join(lines) + "\n"
+
+
+def entering(plan: LabPlan, folder: Path, node: Node) -> list[str]:
+    """The words that run a command on a node, with its network, its host name and the names of its peers.
+
+    :param folder: of the lab; gets the hosts file. The machine's own file stays as it is.
+    """
+    path = folder / "hosts"
+    if not path.exists():
+        temporary = folder / f"hosts.{os.getpid()}"
+        temporary.write_bytes(os.fsencode(hosts(plan, os.fsdecode(_HOSTS.read_bytes()))))
+        temporary.chmod(0o644)  # jobs of any user read it
+        temporary.replace(path)
+    apart = ["unshare", "--uts", "--mount", "--propagation=slave", "--"]
+    # Not sh: dash drops variables whose names it could not use itself.
+    return [*namespaces.entering(node.namespace), *apart, "bash", "-c", _BECOME, "lab", node.name, str(path)]
