@@ -33,7 +33,7 @@ _ASK = timedelta(seconds=5)
 class ClusterJobRunsError(CwError):
     """Job {job} runs already, on {nodes}.
 
-    Fix: `cw-snapshot stop {job}`. To start one beside it, choose another --job-id.
+    Fix: `cw-snapshot stop {job}` first. `cw-snapshot run --job-id OTHER` starts a new job beside it.
     """
 
     exit_code = ExitCode.REFUSED
@@ -63,7 +63,7 @@ class JobMayRunError(CwError):
 class NoJobInterfaceError(CwError):
     """Node {node} has no address that a job could use, but {interfaces}.
 
-    Fix: name the interface with --interface.
+    Fix: give the node an address, or name an interface with `cw-snapshot run --interface`.
     """
 
     exit_code = ExitCode.REFUSED

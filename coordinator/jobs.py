@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from cw_snapshot.coordinator import deadlines
+from cw_snapshot.coordinator.operation_records import JobIsRestoredError, running_restore
 from cw_snapshot.coordinator.presence import RUNNING_LOCK, lives, lives_out_of_sight, space_of
 from cw_snapshot.coordinator.state import make_private, read_json, read_record, write_json
 from cw_snapshot.errors import CwError, ExitCode
@@ -48,7 +49,7 @@ class JobNotFoundError(CwError):
 class JobRunsError(CwError):
     """Job {job} runs already, as incarnation {incarnation} below pid {pid}.
 
-    Fix: `cw-snapshot stop {job}`. To start one beside it, choose another --job-id.
+    Fix: `cw-snapshot stop {job}` first. `cw-snapshot run --job-id OTHER` starts a new job beside it.
     """
 
     exit_code = ExitCode.REFUSED
@@ -201,8 +202,12 @@ class JobStore:
         """The record of a job that runs.
 
         :raises JobNotRunningError: it does not.
+        :raises JobIsRestoredError: not yet.
         :raises JobOutOfSightError, PartOfJobError: it does where nothing can be done to it from here.
         """
+        runs = self.knows(job) and self.find(job).runs
+        if not runs and (operation := running_restore(self._jobs.parent, job)):
+            raise JobIsRestoredError(job=job, operation=operation)
         view = self.find(job)
         view.refuse_out_of_sight()
         if view.state is not JobState.RUNNING:

@@ -10,7 +10,9 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.coordinator.jobs import JobNotFoundError, JobStore
 from cw_snapshot.coordinator.operation_records import (
+    JobIsRestoredError,
     OperationNotFoundError,
     find_operation,
     host,
@@ -68,6 +70,7 @@ def here(**others: Any) -> dict[str, Any]:
         (here(space=procfs.our_space()), "running"),
         (here(space=1), "elsewhere"),
         ({**here(boot="another"), "who": {"host": "another"}}, "elsewhere"),
+        ({**here(starttime=1, space=procfs.our_space()), "who": {"host": "n1"}}, "died"),
         ({"outcome": "running"}, "died"),
     ],
 )
@@ -129,3 +132,12 @@ def test_who(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "getuid", lambda: 4_000_000)
     assert who({})["user"] == "4000000"
     assert who_text({}) == "-"
+
+
+def test_nobody_is_told_to_restore_a_job_that_is_being_restored(tmp_path: Path) -> None:
+    write(tmp_path, name(2).replace("take", "restore"), **here(starttime=1))
+    with pytest.raises(JobNotFoundError):
+        JobStore(tmp_path).running("j")
+    running = write(tmp_path, name(1).replace("take", "restore"), **here())
+    with pytest.raises(JobIsRestoredError, match=running.name):
+        JobStore(tmp_path).running("j")
