@@ -36,7 +36,7 @@ _CHECK_SECONDS = 30
 class CriuMissingError(CwError):
     """No criu >= 4.1 with its Python package was found.
 
-    Fix: run `scripts/setup`, or install criu and python3-pycriu >= 4.1.
+    Fix: run `scripts/setup`, or install criu >= 4.1 and pycriu (python3-pycriu or python3-criu).
     """
 
     exit_code = ExitCode.REFUSED
@@ -78,9 +78,12 @@ class Criu:
 
     def check(self) -> tuple[bool, str]:
         """`criu check`: whether the kernel has what this criu needs, and what it printed."""
-        done = subprocess.run(
-            self.command("check"), capture_output=True, text=True, timeout=_CHECK_SECONDS, check=False
-        )
+        command = self.command("check")
+        # criu wants to write kernel.ns_last_pid. Containers make /proc/sys read-only, but restores run with a
+        # /proc of their own (cw-init), so the check gets one too.
+        if os.statvfs("/proc/sys/kernel").f_flag & os.ST_RDONLY and shutil.which("unshare"):
+            command = ["unshare", "--mount-proc", "--", *command]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=_CHECK_SECONDS, check=False)
         return done.returncode == 0, (done.stdout + done.stderr).strip()
 
 
@@ -99,11 +102,22 @@ def _version(command: list[str]) -> tuple[int, ...] | None:
     return tuple(map(int, match.group(1).split("."))) if match else None
 
 
+def find_pycriu(binary: Path) -> Path | None:
+    """The pycriu of a criu. The one under the same prefix comes first, as it is of the same release; then
+    ours, then the system's. Any version of Python will do: only generated messages are used."""
+
+    def under(*prefixes: Path) -> list[Path]:
+        return [folder for prefix in prefixes for folder in sorted(prefix.glob("lib*/python3*/*-packages"))]
+
+    ours = [folder for folder in map(Path, sys.path) if folder.is_absolute()]
+    folders = [*under(binary.resolve().parent.parent), *ours, *under(Path("/usr/local"), Path("/usr"))]
+    return next((f / "pycriu" for f in folders if (f / "pycriu/rpc_pb2.py").is_file()), None)
+
+
 def system_criu() -> Criu | None:
-    """The criu on PATH when it is new enough and pycriu stands in Debian's place."""
+    """The criu on PATH when it is new enough and its pycriu is installed."""
     binary = shutil.which("criu")
-    pycriu = Path("/usr/lib/python3/dist-packages/pycriu")
-    if not binary or not (pycriu / "__init__.py").is_file():
+    if not binary or not (pycriu := find_pycriu(Path(binary))):
         return None
     version = _version([binary, "--version"])
     return Criu(Path(binary), version, pycriu) if version and version >= MINIMUM else None
@@ -131,7 +145,10 @@ def find_criu() -> Criu:
     """The criu to use: a bundle that was named or installed wins over the system's."""
     found = bundled_criu(bundle_dir()) or system_criu()
     if found is None:
-        raise CriuMissingError(evidence=[f"no usable bundle in {bundle_dir()}", "no usable criu on PATH"])
+        binary = shutil.which("criu")
+        alone = binary and not find_pycriu(Path(binary))
+        why = f"no pycriu was found for {binary}" if alone else "no usable criu on PATH"
+        raise CriuMissingError(evidence=[f"no usable bundle in {bundle_dir()}", why])
     return found
 
 
