@@ -1,0 +1,25 @@
+"""A pause that succeeds and outlasts --max-pause."""
+
+from __future__ import annotations
+
+import pytest
+
+from cw_snapshot.snapshot.take import NodeTake
+from tests.engine import Engine
+from tests.take_here import take_here
+
+pytestmark = pytest.mark.root
+
+
+def test_a_take_says_that_the_machine_stood_still(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    go = NodeTake.go
+
+    def an_hour_later(node: NodeTake) -> None:
+        node.times.begin -= 3600
+        go(node)
+
+    monkeypatch.setattr(NodeTake, "go", an_hour_later)
+    engine.counter()
+    report = take_here(engine, "counter")
+    assert "pause-exceeded" in [finding.code for finding in report.findings]
+    assert engine.snapshots() == [report.snapshot]
