@@ -7,9 +7,10 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot import containers, procfs
+from cw_snapshot.snapshot.containers import MountNamespace
 from cw_snapshot.snapshot.criu_binary import Criu
-from cw_snapshot.snapshot.preflight import has_sys_resource
+from cw_snapshot.snapshot.preflight import PreflightRefusedError, has_sys_resource
 
 _AMBIENT = (
     "checkpoint_restore",
@@ -42,6 +43,8 @@ class Entrance:
     """Of `pid`, `mnt`, `net`."""
     uid: int
     gid: int
+    mounts: MountNamespace
+    """Checked. Keep the entrance until criu has started: nsenter opens this descriptor."""
 
     @property
     def as_user(self) -> bool:
@@ -53,7 +56,7 @@ class Entrance:
         """The command line of `criu swrk`, still without the descriptor number."""
         command: list[str] = []
         if self.namespaces:
-            options = [{"pid": "--pid", "mnt": "--mount", "net": "--net"}[n] for n in self.namespaces]
+            options = [f"--mount={self.mounts.path}" if n == "mnt" else f"--{n}" for n in self.namespaces]
             command += ["nsenter", f"--target={self.target}", *options, "--"]
         if self.as_user:
             capabilities = ",".join(f"+{c}" for c in _AMBIENT)
@@ -68,13 +71,23 @@ class Entrance:
 
 
 def entrance(root: int) -> Entrance:
-    """How to get at the tree of `root`."""
+    """How to get at the tree of `root`.
+
+    :raises PreflightRefusedError: its mount namespace is somebody else's, whatever preflight saw or was told.
+    :raises ProcessGoneError: it has ended.
+    """
+    try:
+        mounts = MountNamespace(root)
+    except (FileNotFoundError, ProcessLookupError) as error:
+        raise procfs.ProcessGoneError(pid=root) from error
+    if why := mounts.why_foreign():
+        raise PreflightRefusedError([containers.refusal(root, why)])
     us = os.getpid()
-    differing = tuple(
-        n for n in ("pid", "mnt", "net") if procfs.namespace(root, n) != procfs.namespace(us, n)
-    )
+    differing = tuple(n for n in ("pid", "net") if procfs.namespace(root, n) != procfs.namespace(us, n))
+    if not mounts.is_ours:
+        differing += ("mnt",)
     status = procfs.status(root)
     uid, gid = int(status["Uid"].split()[0]), int(status["Gid"].split()[0])
     if has_sys_resource():
         uid, gid = 0, 0
-    return Entrance(root, differing, uid, gid)
+    return Entrance(root, differing, uid, gid, mounts)

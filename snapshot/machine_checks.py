@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, NativePartsMissingError
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot import platform_facts, procfs
 from cw_snapshot.snapshot.criu_binary import Criu, find_criu, rpc
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu_backend import AmdBackend, GpuBackend, Needs
@@ -43,19 +43,20 @@ CAPABILITIES = {
     "setpcap": (8, "capabilities of a job can't be restored"),
     "net_admin": (12, "TCP connections can't be dumped or restored"),
     "net_raw": (13, "raw sockets can't be restored"),
-    "sys_chroot": (18, "a job with another root folder can't be restored"),
+    "sys_chroot": (18, "a job's mount namespace can't be entered to take it"),
     "sys_ptrace": (19, "nothing can be dumped"),
     "sys_admin": (21, "namespaces can't be made; nothing can be started or restored"),
     "sys_resource": (
         24,
         "a job that runs as several users can't be dumped; jobs of one other user are dumped as that user",
     ),
+    "sys_time": (platform_facts.CAP_SYS_TIME, "nothing can be restored, because a job's clocks can't be set"),
     "mknod": (27, "deleted device nodes can't be restored"),
     "checkpoint_restore": (40, "pids can't be chosen at restore"),
 }
 """Number (linux/capability.h) and what its lack costs."""
 
-_ESSENTIAL = {"sys_ptrace", "sys_admin", "net_admin"}
+_ESSENTIAL = {"sys_ptrace", "sys_admin", "net_admin", "sys_time", "sys_chroot"}
 
 
 def _ok(code: str, what: str) -> Finding:
@@ -90,6 +91,10 @@ def check_capabilities() -> Iterable[Finding]:
             "/proc/self/status CapEff",
             fix,
         )
+
+
+def check_seccomp() -> Finding:
+    return next(platform_facts.about_seccomp(), _ok("seccomp", "runs without a seccomp filter"))
 
 
 def check_native() -> Finding:
@@ -127,7 +132,12 @@ def check_criu() -> Iterable[Finding]:
     if works:
         yield _ok("criu-check", "criu check passes")
     else:
-        yield _fail("criu-check", "criu does not work on this kernel", printed, "use a newer criu")
+        yield _fail(
+            "criu-check",
+            "criu does not work here",
+            printed,
+            "fix the failures above, if any; else use a newer criu",
+        )
     yield from _criu_features(criu)
     try:
         rpc()
@@ -261,6 +271,7 @@ def all_checks() -> list[Finding]:
     checks: list[Callable[[], Finding | Iterable[Finding]]] = [
         check_root,
         check_capabilities,
+        check_seccomp,
         check_native,
         check_criu,
         check_pagemap_scan,

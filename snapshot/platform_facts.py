@@ -1,16 +1,20 @@
-"""What a snapshot assumes of the machine: kernel, processor, criu."""
+"""What a snapshot assumes of the machine: kernel, processor, criu, container, privileges."""
 
 from __future__ import annotations
 
 import os
 import platform
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.snapshot import containers, procfs
 from cw_snapshot.snapshot.criu_binary import Criu
 from cw_snapshot.snapshot.findings import Finding, Severity
+
+CAP_SYS_TIME = 25
+"""linux/capability.h"""
 
 _INSTRUCTION_PREFIXES = (
     "3dnow",
@@ -76,12 +80,54 @@ def facts(criu: Criu) -> dict[str, Any]:
         "machine": platform.machine(),
         "instructions": sorted(cpu_instructions()),
         "criu": criu.version_text,
+        **({"container": containers.root_identity()} if containers.inside() else {}),
     }
+
+
+def about_seccomp() -> Iterator[Finding]:
+    """A tracer that has a seccomp filter, even one that allows everything, may not suspend the filters of
+    others (kernel/ptrace.c, check_ptrace_options). criu and the shadow maker do that, and inherit ours."""
+    mode = procfs.status(os.getpid()).get("Seccomp", "0")
+    if mode != "0":
+        yield Finding(
+            "seccomp",
+            Severity.REFUSAL,
+            "cw-snapshot runs under a seccomp filter, so the kernel won't let it take jobs",
+            f"/proc/{os.getpid()}/status Seccomp: {mode}",
+            "run it without one (Docker, podman: --security-opt seccomp=unconfined; Kubernetes: "
+            "seccompProfile Unconfined; systemd: no SystemCallFilter= or setting that implies a filter)",
+        )
+
+
+def _about_clocks() -> Iterator[Finding]:
+    """criu restores into a new time namespace, whose offsets need CAP_SYS_TIME (time_namespaces(7))."""
+    status = procfs.status(os.getpid())
+    of_criu = int(status["CapBnd"], 16) | int(status["CapInh"], 16)  # after root's execve: capabilities(7)
+    if Path("/proc/self/ns/time").exists() and not of_criu >> CAP_SYS_TIME & 1:
+        yield Finding(
+            "cap-sys-time",
+            Severity.REFUSAL,
+            "CAP_SYS_TIME is missing: a restore needs it to set the job's clocks",
+            f"/proc/{os.getpid()}/status CapBnd: {status['CapBnd']}",
+            "grant CAP_SYS_TIME (systemd: CapabilityBoundingSet=, containers: capabilities.add)",
+        )
+
+
+def _about_container(then: Mapping[str, Any]) -> Iterator[Finding]:
+    # Older snapshots don't say. A sandbox on this very root folder had no files of its own.
+    if then.get("container") not in (None, containers.root_identity()) and not containers.inside():
+        yield Finding(
+            "container",
+            Severity.REFUSAL,
+            "the job ran in a container; here it would get the host's files and none of its limits",
+            f"taken in {then.get('node', 'a container')}",
+            f"restore it inside a container of the same image, with {containers.NEEDS}",
+        )
 
 
 def differences(then: Mapping[str, Any], criu: Criu) -> list[Finding]:
     """Why a snapshot made on another machine can't, or may not, run here."""
-    found = []
+    found = [*_about_container(then), *_about_clocks()]
     if then["machine"] != platform.machine():
         what = f"the snapshot is of a {then['machine']} machine, this is {platform.machine()}"
         found.append(Finding("machine", Severity.REFUSAL, what))

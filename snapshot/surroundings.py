@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot import containers, platform_facts, procfs
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.tree import Member, Tree
@@ -32,8 +33,15 @@ def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
 
 
 def findings(tree: Tree) -> Iterator[Finding]:
-    """Refusals about the places of a tree's processes. Those that end meanwhile are left out."""
+    """Findings about the places of a tree's processes. Those that end meanwhile are left out."""
     gone = (ProcessGoneError, PermissionError, FileNotFoundError, ProcessLookupError)
+    yield from _about_seccomp(tree)
+    with suppress(*gone):
+        if why := _why_foreign(tree.root):
+            yield containers.refusal(tree.root.pid, why)
+            return
+    with suppress(*gone):
+        yield from _about_init(tree.root)
     with suppress(*gone):
         yield from _about_mounts(tree.root)
     with suppress(*gone):
@@ -71,10 +79,43 @@ def _about_namespaces(member: Member, root: dict[str, int]) -> Iterator[Finding]
         )
 
 
+def _about_seccomp(tree: Tree) -> Iterator[Finding]:
+    """criu suspends a filter only where a task has one, as those of `run` do; the shadow maker always."""
+
+    def filtered(member: Member) -> bool:
+        with suppress(ProcessGoneError):
+            return procfs.status(member.pid).get("Seccomp", "0") != "0"
+        return False
+
+    for finding in platform_facts.about_seccomp():
+        if any(map(filtered, tree.living)):
+            yield finding
+        else:
+            what = "cw-snapshot runs under a seccomp filter: no shadows, so all memory is read in the pause"
+            yield replace(finding, severity=Severity.WARNING, what=what)
+
+
+def _why_foreign(root: Member) -> str | None:
+    try:
+        return containers.MountNamespace(root.pid).why_foreign()
+    except PermissionError:
+        return "we may not read its mount namespace (no CAP_SYS_PTRACE, or a security module forbids it)"
+
+
+def _about_init(root: Member) -> Iterator[Finding]:
+    if root.ns_pid == 1:
+        yield _refuse(
+            "namespace-init",
+            "the job's root is pid 1 of a pid namespace, which a restore can't bring back",
+            _who(root.pid),
+            "name a process below it, or start the job with `cw-snapshot run`",
+        )
+
+
 def _about_mounts(root: Member) -> Iterator[Finding]:
     parent = procfs.read_stat(root.pid).ppid
     others = {procfs.namespace(os.getpid(), "mnt")}
-    with suppress(ProcessGoneError):
+    with suppress(ProcessGoneError, PermissionError):  # a parent that we can't read vouches for nothing
         others.add(procfs.namespace(parent, "mnt"))
     if procfs.namespace(root.pid, "mnt") not in others:
         yield _refuse(

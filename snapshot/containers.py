@@ -1,0 +1,170 @@
+"""Containers: whether we run in one, and whether a job's mount namespace is safe to run criu in.
+
+criu runs as root in the mount namespace of the job, so whoever furnishes that namespace chooses what root
+executes. We enter only a namespace that takes root's rights to change and that shows our own programs.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+import re
+import weakref
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot.criu_binary import find_criu
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.native import plugin_dir
+from cw_snapshot.snapshot.procfs import PROC
+
+NEEDS = "CAP_SYS_ADMIN, CAP_SYS_PTRACE, CAP_NET_ADMIN, CAP_SYS_TIME and no seccomp profile"
+"""What a container needs for cw-snapshot to work inside."""
+
+_CLONE_FS, _CLONE_NEWNS = 0x200, 0x20000
+_NS_GET_USERNS = 0xB701
+"""ioctl_nsfs(2)."""
+_HOST_PIDS = 0xEFFFFFFC
+"""Inode of the initial pid namespace (linux/proc_ns.h, PROC_PID_INIT_INO)."""
+_SYSTEM = (
+    *(f"{top}/{name}" for top in ("", "/usr", "/usr/local") for name in ("bin", "sbin", "lib", "lib64")),
+    *(f"/etc/{name}" for name in ("ld.so.cache", "ld.so.preload", "nsswitch.conf", "alternatives", "criu")),
+)
+"""The system's programs and libraries, and the files that say which of them are loaded."""
+_OCTAL = re.compile(rb"\\([0-7]{3})")
+
+
+@dataclass(frozen=True, slots=True)
+class Mount:
+    """One line of mountinfo (proc_pid_mountinfo(5))."""
+
+    device: str
+    source: str
+    """The folder of that device which is mounted."""
+    point: str
+
+
+def parse_mounts(mountinfo: bytes) -> list[Mount]:
+    """Mounts in the kernel's order. Only spaces and newlines separate: paths may hold any other byte."""
+
+    def text(field: bytes) -> str:
+        return os.fsdecode(_OCTAL.sub(lambda code: bytes([int(code[1], 8)]), field))
+
+    return [Mount(*map(text, line.split(b" ")[2:5])) for line in mountinfo.split(b"\n") if line]
+
+
+def inside() -> bool:
+    """Whether this command runs in a container.
+
+    It does below the host's pid namespace (Docker, Kubernetes), or on another root than pid 1 (enroot,
+    Apptainer, `hostPID`). Files such as /.dockerenv prove nothing: machines built from images have them too.
+    """
+
+    def root(pid: str) -> list[Mount]:
+        return [m for m in parse_mounts((PROC / pid / "mountinfo").read_bytes()) if m.point == "/"][-1:]
+
+    if procfs.our_space() != _HOST_PIDS:
+        return True
+    with suppress(OSError):
+        return root("self") != root("1")
+    return False
+
+
+def root_identity() -> str:
+    """Tells our root folder from others: the id of its file system, and its inode."""
+    return f"{os.statvfs('/').f_fsid:x}:{Path('/').stat().st_ino}"
+
+
+def refusal(pid: int, why: str) -> Finding:
+    """The finding about a job whose mount namespace we don't enter."""
+    return Finding(
+        "container",
+        Severity.REFUSAL,
+        "the job runs in a container or sandbox, and can't be taken from outside, even with --force",
+        f"pid {pid}: {why}",
+        f"start it with `cw-snapshot run` inside the container and take it there; that needs {NEEDS}",
+    )
+
+
+class MountNamespace:
+    """The mount namespace of a process, held open as long as this object lives: the namespace that was
+    checked is the one that is entered, even if the process moves to another meanwhile.
+
+    :raises OSError: the process is gone, or we may not look at it.
+    """
+
+    def __init__(self, pid: int) -> None:
+        self._fd = os.open(PROC / str(pid) / "ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
+        weakref.finalize(self, os.close, self._fd)
+
+    @property
+    def path(self) -> Path:
+        """By which our children open it."""
+        return PROC / str(os.getpid()) / "fd" / str(self._fd)
+
+    @property
+    def is_ours(self) -> bool:
+        return os.fstat(self._fd).st_ino == procfs.namespace(os.getpid(), "mnt")
+
+    def why_foreign(self) -> str | None:
+        """Why root must not run programs there; None if it may. What can't be checked is foreign."""
+        if self.is_ours:
+            return None
+        try:
+            with ExitStack() as opened:
+                return self._difference(opened)
+        except OSError as error:
+            return f"its mount namespace can't be examined (needs CAP_SYS_ADMIN, CAP_SYS_CHROOT): {error}"
+
+    def _difference(self, opened: ExitStack) -> str | None:
+        owner = _kept(opened, fcntl.ioctl(self._fd, _NS_GET_USERNS))
+        if os.fstat(owner).st_ino != procfs.namespace(os.getpid(), "user"):
+            return "its mounts belong to another user namespace"
+        with ThreadPoolExecutor(1) as thread:
+            root, table = thread.submit(self._open_inside, opened).result()
+        with os.fdopen(table, "rb", closefd=False) as file:
+            mounts = parse_mounts(file.read())
+        for path in _to_compare(mounts):
+            if _identity(f".{path}", root) != _identity(path, None):
+                return "it has another root folder" if path == "/" else f"its {path} is not ours"
+        return None
+
+    def _open_inside(self, opened: ExitStack) -> tuple[int, int]:
+        """Descriptors of the namespace's root and mountinfo; /proc/PID shows only what a chroot leaves.
+
+        The calling thread stays in the namespace (setns(2)): it must import nothing, and end afterwards.
+        """
+        libc = ctypes.CDLL(None, use_errno=True)
+        thread = _kept(opened, os.open(PROC / "thread-self", os.O_PATH))
+        if libc.unshare(_CLONE_FS) or libc.setns(self._fd, _CLONE_NEWNS):
+            raise OSError(ctypes.get_errno(), "setns failed")
+        root = _kept(opened, os.open("/", os.O_PATH))
+        return root, _kept(opened, os.open("mountinfo", os.O_RDONLY, dir_fd=thread))
+
+
+def _kept(opened: ExitStack, fd: int) -> int:
+    opened.callback(os.close, fd)
+    return fd
+
+
+def _to_compare(mounts: Iterable[Mount]) -> list[str]:
+    """What criu may execute or load, the folders that lead there, and the mounts within; parents first."""
+    criu = find_criu()
+    places = {criu.binary, plugin_dir(), *map(Path, _SYSTEM), *([criu.loader.parent] if criu.loader else [])}
+    places = {name for place in places for name in (place.absolute(), place.resolve())}
+    within = tuple(f"{place}/" for place in places)
+    paths = {str(path) for place in places for path in (place, *place.parents)}
+    return sorted(paths | {mount.point for mount in mounts if mount.point.startswith(within)})
+
+
+def _identity(path: str, root: int | None) -> tuple[int, int] | None:
+    try:
+        found = os.lstat(path, dir_fd=root)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    return found.st_dev, found.st_ino
