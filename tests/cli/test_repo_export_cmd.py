@@ -50,5 +50,5 @@ def test_a_failed_export_leaves_nothing(run: Run, snapshot: str, tmp_path: Path)
     for _ in range(2):
         done = run("repo", "export", snapshot, str(tmp_path / "plain"))
         assert done.code == 7
-        assert "pstree.img" in done.err
+        assert ".img cannot be read" in done.err
         assert not list((tmp_path / "plain").iterdir())

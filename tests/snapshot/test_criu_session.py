@@ -9,14 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.criu_binary import find_criu, rpc
+from cw_snapshot.snapshot.criu_binary import rpc
 from cw_snapshot.snapshot.criu_session import CriuDiedError, CriuSession
-from cw_snapshot.snapshot.phases import Limits
-from cw_snapshot.snapshot.take import NodeTake
-from cw_snapshot.snapshot.tree import find
+from cw_snapshot.snapshot.dump_session import give_up_dump
 
 SHORT = timedelta(milliseconds=50)
-LIMITS = Limits(SHORT, SHORT, 1, SHORT, SHORT, SHORT, SHORT, None)
 
 
 @pytest.mark.parametrize("dies", [True, False])
@@ -27,9 +24,8 @@ def test_giving_up_fails(tmp_path: Path, dies: bool) -> None:
         session = CriuSession(ours, what="dump the job", log=tmp_path / "log", process=process)
         if dies:
             theirs.close()
-        take = NodeTake(find(process.pid), criu=find_criu(), name="test", limits=LIMITS)
         with pytest.raises(CriuDiedError) as caught:
-            take._give_up(session)
+            give_up_dump(session, SHORT, lambda: None)
         assert caught.value.exit_code == 10
         assert session.died
         assert process.wait(10) == -9

@@ -114,7 +114,9 @@ def planned(monkeypatch: pytest.MonkeyPatch, *now: Gpu) -> list[Finding]:
     monkeypatch.setattr(NodeRestore, "plan", lambda *_: ([], []))
     monkeypatch.setattr(gpu_inventory, "read", lambda: now)
     used = {"gpus": saved(gpu("a"), gpu("b")), "bytes": {"a": 80 * MIB, "b": 5 * MIB}}
-    return GpuNodeRestore({"files": [], "gpu": used}, criu=find_criu()).plan(FilePolicy.REFUSE)[0]
+    return GpuNodeRestore({"files": [], "places": [], "gpu": used}, criu=find_criu()).plan(FilePolicy.REFUSE)[
+        0
+    ]
 
 
 @pytest.mark.usefixtures("driver")
