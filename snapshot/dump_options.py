@@ -13,6 +13,9 @@ from cw_snapshot.snapshot.tree import Member
 _GHOST_LIMIT = (1 << 32) - 1
 """Bytes of a deleted file that criu carries; the field is 32 bits wide."""
 
+_WARNINGS = 2
+"""The log level at which criu says what it drops; snapshot/lost_state.py reads that."""
+
 
 NO_BREAKPOINTS = {"CRIU_FAULT": "130"}
 """Environment that makes criu single out its parasite's last system call by tracing and not by a
@@ -55,7 +58,7 @@ def _common(images_fd: int, log: str, log_level: int) -> Any:
 
 def dump_options(root: Member, images_fd: int, *, unprivileged: bool, log_level: int) -> Any:
     """Options to dump the tree of `root`; it goes on afterwards."""
-    options = _common(images_fd, "dump.log", log_level)
+    options = _common(images_fd, "dump.log", max(log_level, _WARNINGS))
     options.pid = root.ns_pid
     options.leave_running = True
     options.ghost_limit = _GHOST_LIMIT

@@ -129,6 +129,12 @@ def store(path: Path, entries: Sequence[Any]) -> None:
     path.write_bytes(b"".join(parts))
 
 
+def create_service(path: Path, magic: int, entries: Sequence[Any]) -> None:
+    """Write one of the files that criu keeps beside its images, in their format."""
+    path.write_bytes(_U32.pack(_SERVICE_MAGIC) + _U32.pack(magic))
+    store(path, entries)
+
+
 @dataclass(frozen=True, slots=True)
 class Vma:
     """One mapping of a process, from its mm image."""

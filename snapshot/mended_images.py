@@ -5,15 +5,22 @@ Each kind of fault has a module of its own; this one says when they act.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from cw_snapshot.snapshot import linked_files, timer_images
+from cw_snapshot.snapshot import linked_files, lost_state, terminals, timer_images, watches
 from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.tree import Member
 
 _WHILE_STOPPED: tuple[Callable[[Path, Path], list[Finding]], ...] = (linked_files.mend,)
-_AT_LEISURE: tuple[Callable[[Path], list[Finding]], ...] = (timer_images.mend,)
+_AT_LEISURE: tuple[Callable[[Path], list[Finding]], ...] = (timer_images.mend, lost_state.of_dump)
 _OF_OLDER_SNAPSHOTS: tuple[Callable[[Path], object], ...] = (timer_images.mend,)
+
+
+def prepare(folder: Path, members: Sequence[Member]) -> None:
+    """Before the pause: look up what criu or a mend will need in it."""
+    linked_files.prepare(folder, members)
+    watches.prepare(folder, members)
 
 
 def while_stopped(folder: Path, root: Path) -> list[Finding]:
@@ -31,7 +38,17 @@ def at_leisure(folder: Path) -> list[Finding]:
     return [finding for mend in _AT_LEISURE for finding in mend(folder)]
 
 
-def before_restore(folder: Path) -> None:
+def before_restore(folder: Path) -> list[str]:
+    """Make the images fit this machine, after the job's files are in place. `folder` must be removed once
+    the job runs.
+
+    :returns: notes for the user.
+    """
+    before_export(folder)
+    return [*watches.replace_gone(folder), *terminals.renumber(folder)]
+
+
+def before_export(folder: Path) -> None:
     """What older versions have stored wrongly; images that are right stay as they are."""
     for mend in _OF_OLDER_SNAPSHOTS:
         mend(folder)

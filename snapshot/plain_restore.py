@@ -61,7 +61,7 @@ class PlainRestore:
         folder, metadata = self._folder, self._metadata
         grows = {f.path for f in leading(self._files) if f.writable and f.append}
         edit_images(folder, {f.id: ImageEdit(any_size=True) for f in self._files if f.path in grows})
-        mended_images.before_restore(folder)
+        mended_images.before_export(folder)
         forget_death_signal(folder)
         come_back_running(folder, metadata["stopped_before"])
         pipes = outside_pipes(folder, metadata["stdio"])

@@ -12,7 +12,18 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import carried_files, linked_files, procfs, room, socket_findings, surroundings
+from cw_snapshot.snapshot import (
+    carried_files,
+    linked_files,
+    lost_state,
+    procfs,
+    room,
+    short_transfers,
+    socket_findings,
+    surroundings,
+    terminals,
+    watches,
+)
 from cw_snapshot.snapshot.criu_binary import Criu
 from cw_snapshot.snapshot.findings import Finding, Severity, together
 from cw_snapshot.snapshot.gpu_backend import AmdBackend, Needs
@@ -69,6 +80,7 @@ def inspect(
     findings += surroundings.findings(tree)
     findings += _about_orphans(tree)
     findings += socket_findings.findings(tree, facts)
+    findings += terminals.findings(facts)
     findings += room.findings(tree, job, goes_on=goes_on)
     return sorted(findings, key=lambda f: -f.severity)
 
@@ -94,6 +106,19 @@ def _about_process(one: ProcessFacts, criu: Criu) -> Iterator[Finding]:
             f"{who} {segments[0]}",
             "start the job with `cw-snapshot run`, which gives it an ipc namespace of its own",
         )
+    # Neither /proc nor the ring shows requests in flight: the ring holds completions only (fs/aio.c).
+    if rings := [m for m in one.mappings if m.name.startswith("/[aio]")]:
+        yield _refuse(
+            "linux-aio",
+            "the job uses Linux AIO: the pause ends io_getevents early, and requests in flight never "
+            "complete after a restore",
+            f"{who} mapping {rings[0].start:x}-{rings[0].end:x} -> [aio]",
+            "turn it off (DeepSpeed: offload to `cpu`, not `nvme`; MySQL: innodb_use_native_aio=0), or use "
+            "`--force` when you know that no request is in flight",
+        )
+    yield from watches.findings(one)
+    yield from lost_state.findings(one)
+    yield from short_transfers.findings(one)
     yield from linked_files.findings(who, one.member.pid, one.descriptors, one.mappings)
     yield from _about_files_in_memory(one, who)
     yield from _about_state(one, who)
@@ -179,14 +204,6 @@ def _about_state(one: ProcessFacts, who: str) -> Iterator[Finding]:
             "the leader of its session is outside of its pid namespace; criu can't dump that",
             who,
             "start the job with `cw-snapshot run`, or with `setsid`",
-        )
-    terminals = sorted({d.target for d in one.descriptors if d.target.startswith(("/dev/pts/", "/dev/tty"))})
-    if terminals:
-        yield _refuse(
-            "terminal",
-            "the job is attached to a terminal, which won't exist at restore",
-            f"{who} -> {terminals[0]}",
-            "start it with `cw-snapshot run`, or with `setsid` and its output in files",
         )
 
 

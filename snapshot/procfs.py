@@ -54,6 +54,10 @@ class Stat:
     """Clock ticks after boot; with the pid it identifies a process for good."""
     cpu_seconds: float = 0.0
     """Processor time of all its threads."""
+    terminal: int = 0
+    """Device number of its controlling terminal."""
+    blocked: int = 0
+    """Signals 1 to 31 that its main thread blocks; signal N is bit N - 1."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,9 +96,8 @@ def _parse_stat(text: str) -> Stat:
     head, tail = text.rsplit(")", 1)
     pid, comm = head.split(" (", 1)
     f = tail.split()
-    return Stat(
-        int(pid), comm, f[0], int(f[1]), int(f[2]), int(f[3]), int(f[19]), (int(f[11]) + int(f[12])) / _TICKS
-    )
+    cpu = (int(f[11]) + int(f[12])) / _TICKS
+    return Stat(int(pid), comm, f[0], int(f[1]), int(f[2]), int(f[3]), int(f[19]), cpu, int(f[4]), int(f[29]))
 
 
 def read_stat(pid: int) -> Stat:
@@ -242,6 +245,36 @@ def descriptors(pid: int) -> list[Descriptor]:
             found.append(Descriptor(fd, os.readlink(f"/proc/{pid}/fd/{fd}")))
         except FileNotFoundError:
             continue  # closed while we looked
+    return found
+
+
+def fdinfo(pid: int, fd: int) -> str:
+    """The text of /proc/PID/fdinfo/FD; empty when the descriptor or the process is gone."""
+    try:
+        return _read(f"/proc/{pid}/fdinfo/{fd}").decode(errors="replace")
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
+        return ""
+
+
+def blocked_calls(pid: int) -> Iterator[tuple[int, list[int]]]:
+    """Each thread that sleeps in a system call, with the call's number and six arguments; none when the
+    process has ended."""
+    with suppress(ProcessGoneError):
+        for tid in thread_ids(pid):
+            with suppress(OSError):
+                words = _read(f"/proc/{pid}/task/{tid}/syscall").split()
+                if len(words) > 6:
+                    yield tid, [int(word, 0) for word in words[:7]]
+
+
+def mount_points(pid: int) -> dict[int, list[str]]:
+    """Where a process sees each file system, by device number."""
+    with _gone_as(pid):
+        lines = _read(f"/proc/{pid}/mountinfo").split(b"\n")[:-1]
+    found: dict[int, list[str]] = {}
+    for fields in (line.split(b" ") for line in lines):
+        point = re.sub(rb"\\([0-3][0-7]{2})", lambda octal: bytes([int(octal[1], 8)]), fields[4])
+        found.setdefault(os.makedev(*map(int, fields[2].split(b":"))), []).append(os.fsdecode(point))
     return found
 
 

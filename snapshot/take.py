@@ -29,7 +29,6 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot import (
     describe,
     images,
-    linked_files,
     mended_images,
     phases,
     preflight,
@@ -154,7 +153,7 @@ class NodeTake:
                 self._foresight[member.ns_pid] = vm_flags.foresee(member.pid)
                 self._processes.append(describe.process(member))
         self._root_facts = describe.root_facts(self.tree.root)
-        linked_files.prepare(self._images, self.tree.living)
+        mended_images.prepare(self._images, self.tree.living)
         self._watch = MemoryWatch(member.pid for member in self.tree.living)
         way = entrance(self.tree.root.pid)
         if way.as_user:

@@ -131,6 +131,7 @@ class _Stopping:
         self._limit = limit
         self._on_stopped = on_stopped
         self._deadline = time.monotonic() + limit.total_seconds()
+        self._parents: set[int] = set()
         self.members: list[Member] = []
         self.signalled: list[Member] = []
         self.stopped_before: set[int] = set()
@@ -156,10 +157,13 @@ class _Stopping:
             if member.zombie:
                 continue
             with suppress(ProcessLookupError, ProcessGoneError):
-                if procfs.read_stat(member.pid).state == "T":
+                stat = procfs.read_stat(member.pid)
+                if stat.state == "T":
                     self.stopped_before.add(member.pid)
                     self._on_stopped(member.pid)
                     continue
+                if member.pid != self._root.pid:
+                    self._hide_stop_from(stat.ppid)
                 self.signalled.append(member)  # first: an interruption in between must let it go
                 os.kill(member.pid, signal.SIGSTOP)
                 waiting.append(member)
@@ -172,6 +176,20 @@ class _Stopping:
                     evidence=[_describe_states(m.pid) for m in waiting],
                 )
             time.sleep(_POLL)
+
+    def _hide_stop_from(self, parent: int) -> None:
+        """Keep a stopped parent that reads SIGCHLD from a signalfd from learning that its child stopped.
+
+        util-linux's `script` and `su --pty` would stop themselves in turn, after our SIGCONT and for ever.
+        While one SIGCHLD is pending the kernel drops further ones (signal(7)), so we send one first that
+        says nothing. It is in the snapshot, and covers the stop of a restore too.
+        """
+        if parent in self._parents:
+            return
+        self._parents.add(parent)
+        with suppress(ProcessLookupError, ProcessGoneError):
+            if procfs.read_stat(parent).blocked >> (signal.SIGCHLD - 1) & 1:
+                os.kill(parent, signal.SIGCHLD)
 
 
 def _describe_states(pid: int) -> str:

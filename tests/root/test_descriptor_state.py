@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from cw_snapshot.snapshot import procfs
 from tests.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
@@ -68,7 +73,8 @@ def rest(engine: Engine) -> list[str]:
 
 
 def evidence(report: Any, code: str) -> list[str]:
-    return [finding["evidence"] for finding in report["findings"] if finding["code"] == code]
+    """What the findings of one kind say after pid and name."""
+    return [f["evidence"].partition(") ")[2] for f in report["findings"] if f["code"] == code]
 
 
 MPTCP_SERVER = """
@@ -101,7 +107,7 @@ def test_a_multipath_connection_is_refused(engine: Engine) -> None:
     start(engine, MPTCP_SERVER + "a, b = pair(server, 262)", "b.send(b.recv(9)); print(a.recv(9).decode())")
     plan = engine.run("take", "job", "--plan", "--json")
     assert plan.code == 3
-    assert [line.partition(") ")[2] for line in evidence(plan.json, "mptcp")] == ["fd 6", "fd 7"]
+    assert evidence(plan.json, "mptcp") == ["fd 6", "fd 7"]
     assert engine.run("take", "job", "--force").code == 4
     assert rest(engine) == ["hello"]
 
@@ -126,3 +132,183 @@ def test_a_worker_of_another_user_keeps_its_limits(engine: Engine) -> None:
     engine.take("job", "--stop")
     engine.restore("latest:job")
     assert rest(engine) == ["True"]
+
+
+LOSES_STATE = """
+os.mkdir('spool')
+unread, once, quiet = (libc.inotify_init() for _ in range(3))
+libc.inotify_add_watch(unread, b'spool', 0x100); os.mkdir('spool/new')
+libc.inotify_add_watch(once, b'spool', ctypes.c_uint(0x80000100))
+libc.inotify_add_watch(quiet, b'spool', 0x100)
+full, empty = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))
+full.bind(('127.0.0.1', 0)); empty.sendto(b'datagram', full.getsockname()); full.recv(1, socket.MSG_PEEK)
+os.eventfd(2, os.EFD_SEMAPHORE); os.eventfd_write(os.eventfd(0), 1 << 32); os.eventfd(2)
+"""
+
+
+@pytest.mark.every_criu
+def test_what_criu_drops_is_reported_and_stays_in_the_job(engine: Engine) -> None:
+    start(engine, LOSES_STATE, "print(os.read(unread, 99)[16:19].decode(), full.recv(99).decode())")
+    report = engine.ok(
+        "take", "job", "--json", env=engine.environment | {"CW_SNAPSHOT_CRIU_LOG_LEVEL": "1"}
+    ).json
+    expected = {"inotify-unread": 3, "inotify-oneshot": 4, "udp-unread": 6, "eventfd-count": 9}
+    if "eventfd-semaphore" in procfs.fdinfo(engine.root("job"), 8):  # since Linux 6.5
+        expected["eventfd-semaphore"] = 8
+    for code, fd in expected.items():
+        assert evidence(report, code) == [f"fd {fd}"]
+    assert rest(engine) == ["new datagram"]
+
+
+def test_linux_aio_is_refused_and_can_be_forced_when_idle(engine: Engine) -> None:
+    start(
+        engine,
+        "context = ctypes.c_ulong(); assert libc.syscall(206, 8, ctypes.byref(context)) == 0",
+        """
+file, data = os.open('/proc/self/exe', os.O_RDONLY), ctypes.create_string_buffer(4)
+request = ctypes.c_char_p(struct.pack('20xIQQ24x', file, ctypes.addressof(data), 4))
+assert libc.syscall(209, context, 1, ctypes.byref(request)) == 1
+print(libc.syscall(208, context, 1, 1, ctypes.create_string_buffer(32), None), data.raw[1:].decode())
+""",
+    )
+    done = engine.run("take", "job")
+    assert done.code == 3
+    assert "Linux AIO" in done.err
+    engine.take("job", "--force", "--stop")
+    engine.restore("latest:job")
+    assert rest(engine) == ["1 ELF"]
+
+
+TRANSFERS = """
+(a, b), (c, d), (_, large), (_, small) = socket.socketpair(), socket.socketpair(), os.pipe(), os.pipe()
+b.send(b'abc'); os.write(small, bytes(libc.fcntl(small, 1032)))
+calls = [
+    lambda: len(a.recv(8, socket.MSG_WAITALL)) < 8,
+    lambda: c.send(bytes(1 << 24)) < 1 << 24,
+    lambda: os.write(large, bytes(1 << 20)) < 1 << 20,
+    lambda: b.recv(8),
+    lambda: os.write(small, b'atomic'),
+]
+short = []
+threads = [threading.Thread(target=lambda call=call: short.append(call()), daemon=True) for call in calls]
+for thread in threads: thread.start()
+"""
+
+
+def test_transfers_that_end_short_are_reported(engine: Engine) -> None:
+    start(engine, TRANSFERS, "for thread in threads[:3]: thread.join()\nprint(short)")
+    root = engine.root("job")
+    eventually("all wait", lambda: sum(call[0] in (1, 44, 45) for _, call in procfs.blocked_calls(root)) == 5)
+    told = evidence(engine.take("job"), "short-transfer")
+    calls = sorted(line.partition(" in ")[2].partition(" ->")[0] for line in told)
+    assert calls == ["recv with MSG_WAITALL on fd 3", "send on fd 5", "write on fd 8"]
+    assert rest(engine) == ["[True, True, True]"]
+
+
+@pytest.fixture
+def overlay(tmp_path: Path) -> Iterator[Path]:
+    """An overlay at `an overlay`, whose layers are on a tmpfs at `layers`."""
+    layers, top = tmp_path / "layers", tmp_path / "an overlay"
+    with ExitStack() as mounted:
+
+        def mount(point: Path, *options: str) -> None:
+            point.mkdir()
+            subprocess.run(["mount", *options, "test", point], cwd=layers, check=True)
+            mounted.callback(subprocess.run, ["umount", "--lazy", point], check=True)
+
+        mount(layers, "-t", "tmpfs")
+        for name in ("lower/deep/down", "upper", "work"):
+            (layers / name).mkdir(parents=True)
+        mount(top, "-t", "overlay", "-o", "lowerdir=lower,upperdir=upper,workdir=work,nfs_export=off")
+        yield top
+
+
+WATCH = """
+fd = libc.inotify_init()
+def watch(path): assert libc.inotify_add_watch(fd, path.encode(), 0x404) > 0  # IN_DELETE_SELF, IN_ATTRIB
+def event(): return '%d %x' % struct.unpack('iI8x', os.read(fd, 16))
+"""
+
+
+@pytest.mark.every_criu
+def test_watches_on_an_overlay(engine: Engine, overlay: Path) -> None:
+    (overlay / "file").touch()
+    each = "for path in 'an overlay/deep/down', 'an overlay/file': "
+    start(engine, WATCH + each + "watch(path)", each + "os.utime(path); print(event())")
+    engine.take("job", "--stop")
+    engine.restore("latest:job")
+    assert rest(engine) == ["1 40000004", "2 4"]
+
+
+def test_watches_without_a_path_are_refused(engine: Engine, overlay: Path) -> None:
+    each = "for path in 'an overlay/file', 'layers/file': "
+    start(engine, WATCH + each + "os.open(path, os.O_CREAT); watch(path); os.unlink(path)")
+    plan = engine.run("take", "job", "--plan", "--json")
+    assert plan.code == 3
+    in_memory, on_overlay = sorted(evidence(plan.json, "inotify-watch"))
+    assert in_memory == f"fd 3 watches {engine.folder}/layers/file (deleted)"
+    assert on_overlay.endswith(f"below {overlay}")
+
+
+def test_watched_files_that_are_gone_or_replaced(engine: Engine) -> None:
+    gone, replaced, new = (engine.folder / name for name in ("gone", "replaced", "new"))
+    for path in (gone, replaced, new):
+        path.touch()
+    after = "print(event(), event(), event(), sep='\\n'); os.utime('replaced'); print(event())"
+    start(engine, WATCH + "watch('gone'); watch('replaced')", after)
+    engine.take("job", "--stop")
+    gone.unlink()
+    new.replace(replaced)
+    engine.restore("latest:job")
+    assert rest(engine) == ["1 4", "1 400", "1 8000", "2 4"], "as of an unlink, ending with IN_IGNORED"
+
+
+def test_script_goes_on_and_comes_back_where_its_terminal_is_taken(engine: Engine) -> None:
+    """`script` stops itself when it learns that its child has stopped."""
+    code = "import os, time\nwhile True: print(os.ttyname(1)); time.sleep(0.02)"
+    engine.job("job", ["script", "-qc", f"{sys.executable} -c '{code}'", "/dev/null"])
+    name = engine.wait_lines("job", 3)[1].strip()
+    engine.take("job")
+    engine.wait_lines("job", 10)
+    engine.take("job", "--stop")
+    eventually("it has ended", lambda: not engine.running())
+    with ExitStack() as opened:
+        for _ in range(int(Path(name).name) + 1):
+            opened.callback(os.close, os.open("/dev/ptmx", os.O_RDWR | os.O_NOCTTY))
+        engine.restore("latest:job")
+    assert engine.wait_lines("job", 10)[-2].startswith("/dev/pts/")
+    engine.take("job")
+    engine.wait_lines("job", 10)
+
+
+def test_dev_tty_is_refused_before_the_pause(engine: Engine) -> None:
+    child = "if not pid: os.open('/dev/tty', os.O_RDWR); print(); time.sleep(600)"
+    start(engine, f"pid, master = os.forkpty()\n{child}\nos.read(master, 9)")
+    plan = engine.run("take", "job", "--plan", "--json")
+    assert (plan.code, evidence(plan.json, "terminal")) == (3, ["-> /dev/tty"])
+    assert "cw-snapshot run" not in plan.out
+
+
+def test_a_terminal_from_outside_is_refused(engine: Engine) -> None:
+    master, slave = os.openpty()
+    with os.fdopen(master), os.fdopen(slave):
+        name = os.ttyname(slave)
+        start(engine, f"os.openpty(); os.open({name!r}, os.O_RDWR | os.O_NOCTTY)")
+        plan = engine.run("take", "job", "--plan", "--json")
+    assert (plan.code, evidence(plan.json, "terminal")) == (3, [f"-> {name}"])
+
+
+@pytest.mark.every_criu
+def test_unread_bytes_of_a_terminal_stay_as_they_are(engine: Engine) -> None:
+    before = (
+        r"master, slave = os.openpty(); os.openpty(); os.write(slave, b'out\n'); os.write(master, b'a\nb')"
+    )
+    after = r"""
+os.write(master, b'c\n')
+print(os.read(slave, 99), os.read(slave, 99))
+shown = os.fdopen(master, 'rb'); print(b''.join(shown.readline() for _ in range(3)))
+"""
+    start(engine, before, after)
+    (finding,) = (f for f in engine.take("job")["findings"] if f["code"] == "terminal-unread")
+    assert finding["evidence"] == os.readlink(f"/proc/{engine.root('job')}/fd/4")
+    assert rest(engine) == [r"b'a\n' b'bc\n'", r"b'out\r\na\r\nbc\r\n'"]

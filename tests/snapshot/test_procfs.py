@@ -14,10 +14,10 @@ from tests.engine import eventually
 
 
 def test_stat_with_a_name_that_looks_like_stat() -> None:
-    text = "12 (a) R 1 (b)) S 7 8 9 0 0 0 0 0 0 0 0 0 0 0 0 0 1 0 4711 0"
+    text = "12 (a) R 1 (b)) S 7 8 9 0 0 0 0 0 0 0 0 0 0 0 0 0 1 0 4711 0 0 0 0 0 0 0 0 0 65536 0"
     stat = procfs._parse_stat(text)
     assert (stat.pid, stat.comm, stat.state, stat.ppid, stat.session) == (12, "a) R 1 (b)", "S", 7, 9)
-    assert stat.starttime == 4711
+    assert (stat.starttime, stat.blocked) == (4711, 65536)
 
 
 def test_our_ancestors() -> None:
