@@ -18,8 +18,9 @@ from cw_snapshot.snapshot.predict import Prediction
 from cw_snapshot.snapshot.take import NodeTake
 from cw_snapshot.snapshot.tree import Tree
 
-_NEVER_FORCED = {"own-tree", "not-a-job"}
-"""Refusals of preflight: such a take would stop this command itself, or the machine."""
+_NEVER_FORCED = {"own-tree", "not-a-job", "container", "namespace-init"}
+"""Refusals of preflight: such a take would stop this command itself or the machine, run a container's
+programs as root, or make a snapshot that can't be restored."""
 
 
 @dataclass(frozen=True, slots=True)

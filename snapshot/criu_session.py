@@ -62,7 +62,7 @@ class RestoringCriuDiedError(CriuDiedError):
 class CriuTimeoutError(CwError):
     """criu did not get to `{stage}` within {seconds:.1f} s.
 
-    Fix: criu's log shows where it hangs; `--max-pause` allows more.
+    Fix: criu's log shows where it hangs; `take --max-pause` (setting `max_pause`) allows more.
     """
 
     exit_code = ExitCode.ABORTED

@@ -54,8 +54,8 @@ _MEMORY_PARTS = 4
 class PreflightRefusedError(CwError):
     """The job can't be snapshotted as it is; it was not touched.
 
-    Fix: see each finding. `--force` tries anyway, but for what would stop this command or the machine; a
-    dump that fails lets the job go on.
+    Fix: see each finding. `take --force` tries anyway, except across a container's border or where it would
+    stop this command or the machine; a dump that fails lets the job go on.
     """
 
     exit_code = ExitCode.REFUSED

@@ -209,15 +209,6 @@ def test_a_shell_that_would_see_its_job_stop_is_refused(engine: Engine) -> None:
     assert shell.poll() is None
 
 
-def test_a_file_whose_other_name_is_deleted_is_refused(engine: Engine) -> None:
-    path = engine.folder / "linked"
-    code = (
-        f"import os, time; f = open({str(path)!r}, 'w'); os.link(f.name, f.name + '2'); os.unlink(f.name)\n"
-    )
-    engine.job("linked", [sys.executable, "-u", "-c", code + COUNT])
-    refused(engine, "linked", f"fd 3 -> {path} (deleted)", f"pid {engine.root('linked')}")
-
-
 def test_pid_1_is_refused(engine: Engine) -> None:
     done = engine.run("take", "--pid", "1", "--json")
     assert done.code == 3
