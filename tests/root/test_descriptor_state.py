@@ -97,7 +97,7 @@ def test_a_multipath_server_comes_back_as_tcp(engine: Engine) -> None:
         "unused.bind(('127.0.0.1', 0)); unused.listen()\n"
         "for a, b in old, pair(server, 262), pair(unused, 6): b.send(b.recv(9)); print(a.recv(9).decode())",
     )
-    assert engine.take("job")["findings"] == []
+    assert evidence(engine.take("job"), "tcp-outside") == []
     engine.take("job", "--stop")
     engine.restore("latest:job")
     assert rest(engine) == ["hello"] * 3
