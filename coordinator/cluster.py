@@ -122,7 +122,8 @@ class AgentClient:
         self.address = address
         # The certificate must be the node's, not just anybody's of the same authority.
         name = ("grpc.ssl_target_name_override", node)
-        options = [*service.KEEPALIVE, name]
+        # https_proxy is set for the way out of the cluster; gRPC would send calls to agents there too.
+        options = [*service.KEEPALIVE, name, ("grpc.enable_http_proxy", 0)]
         self.channel = wait_for(_channel(address, credentials, options))
 
     def describe(self, job: str = "", limit: timedelta = CALL) -> wire.NodeFacts:
