@@ -4,11 +4,14 @@ Objects are files at their names below the root, mode 0600 in directories of mod
 is written under a temporary name, fsynced, and renamed (or linked, for put_if_absent) into
 place; then the directory is fsynced. Temporary files live in `.tmp`, which no object name can
 reach; those a crash left behind are swept when they are old.
+
+Without hard links (BeeGFS before 7.4, many FUSE file systems), put_if_absent renames under a lock.
 """
 
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import secrets
 import stat
@@ -35,6 +38,17 @@ _TEMPORARY = ".tmp"
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _REFUSED = {errno.EACCES, errno.EPERM}
 _ABSENT = {errno.ENOENT, errno.ENOTDIR}
+_LOCK = ".lock"
+_UNSUPPORTED = {errno.ENOSYS, errno.EOPNOTSUPP}
+_NO_LINKS = _UNSUPPORTED | {errno.EPERM, errno.EACCES, errno.EXDEV, errno.EMLINK, errno.EINVAL, errno.EIO}
+"""link(2) documents EPERM; FUSE servers answer what they like. Real trouble fails the rename as well."""
+
+
+class StoreUnsuitableError(StoreError):
+    """The file system of {store} can't hold a repository: {what}.
+
+    Fix: use one that can rename files. If this is a mounted bucket, address it as `s3://BUCKET/PREFIX`.
+    """
 
 
 class DirectoryBackend(Backend):
@@ -71,6 +85,13 @@ class DirectoryBackend(Backend):
             except FileExistsError:
                 # A network file system may repeat a call that had succeeded: then the link is ours.
                 return temporary.stat().st_nlink == 2
+            except OSError as error:
+                if error.errno not in _NO_LINKS:
+                    raise
+                with self._locked():
+                    if target.exists():
+                        return target.samefile(temporary)
+                    temporary.replace(target)
         return True
 
     def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
@@ -129,6 +150,7 @@ class DirectoryBackend(Backend):
             temporary = folder / f"{os.getpid()}-{secrets.token_hex(8)}"
             try:
                 temporary.write_bytes(bytes(4096))
+                temporary = temporary.replace(temporary.with_suffix(".renamed"))
             finally:
                 with suppress(OSError):
                     temporary.unlink()
@@ -157,6 +179,18 @@ class DirectoryBackend(Backend):
             with suppress(OSError):
                 temporary.unlink()
         _fsync_directory(target.parent)
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        """Exclude other writers, as far as the file system's locks reach. A lock ends with its process."""
+        flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
+        descriptor = os.open(self._root / _LOCK, flags, 0o600)
+        try:
+            with suppress(OSError):  # no locks either: only two `repo init` at once can collide
+                fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(descriptor)
 
     @contextmanager
     def _opened(self, name: str) -> Iterator[int]:
@@ -226,6 +260,8 @@ class DirectoryBackend(Backend):
                 kind = StoreReadOnlyError
             elif error.errno in _REFUSED:
                 kind = StoreNotPermittedError
+            elif error.errno in _UNSUPPORTED:
+                kind = StoreUnsuitableError
             path = error.filename or (self._root / name)
             raise kind(
                 store=self.location,
@@ -256,5 +292,8 @@ def _fsync_directory(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED | {errno.EINVAL}:  # fsync(2): it can't sync directories
+            raise
     finally:
         os.close(descriptor)

@@ -4,6 +4,7 @@ import errno
 import os
 import stat
 import time
+from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from backend_conformance import BackendConformance
 
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.storage.backend import Backend
-from cw_snapshot.storage.directory import DirectoryBackend
+from cw_snapshot.storage.directory import DirectoryBackend, StoreUnsuitableError
 from cw_snapshot.storage.errors import (
     ObjectUnreadableError,
     StoreFullError,
@@ -36,6 +37,36 @@ class TestDirectoryBackend(BackendConformance):
     @pytest.fixture
     def backend(self, root: Path) -> Backend:
         return DirectoryBackend(root, create=True)
+
+
+def failing(number: int) -> Callable[..., None]:
+    def call(*_: object) -> None:
+        raise OSError(number, os.strerror(number))
+
+    return call
+
+
+class TestWithoutHardLinks(BackendConformance):
+    @pytest.fixture
+    def backend(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> Backend:
+        replace = Path.replace
+        monkeypatch.setattr(os, "link", failing(errno.EPERM))
+        # Slow, as on a file server: writers that don't exclude each other then collide.
+        monkeypatch.setattr(Path, "replace", lambda *paths: (time.sleep(0.005), replace(*paths))[1])
+        return DirectoryBackend(root, create=True)
+
+
+def test_without_links_and_locks(backend: DirectoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "link", failing(errno.ENOSYS))
+    monkeypatch.setattr("fcntl.flock", failing(errno.ENOLCK))
+    assert backend.put_if_absent("a", b"first")
+    assert not backend.put_if_absent("a", b"second")
+
+
+def test_without_rename_the_check_fails(backend: DirectoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Path, "replace", failing(errno.ENOSYS))
+    with pytest.raises(StoreUnsuitableError, match="s3://"):
+        backend.check_writable()
 
 
 def test_only_the_owner_can_read(backend: DirectoryBackend, root: Path) -> None:
