@@ -12,7 +12,7 @@ from cw_snapshot.storage.marks import distrust_packs, mark_bad
 from cw_snapshot.storage.verify_all import RepositoryVerifyResult, verify_repository
 
 
-def _print(result: RepositoryVerifyResult) -> None:
+def _print(result: RepositoryVerifyResult, *, marked: bool, everything: bool) -> None:
     for ref in result.damaged:
         click.echo(f"{ref.job}/{ref.snapshot} is DAMAGED")
     click.echo(f"{len(result.sound)} of {len(result.sound) + len(result.damaged)} snapshots are sound")
@@ -20,7 +20,7 @@ def _print(result: RepositoryVerifyResult) -> None:
         f"  {result.packs} packs, {result.chunks} chunks; "
         f"{result.chunks_read} chunks read back ({size_text(result.bytes_read)})"
     )
-    print_problems(result.problems)
+    print_problems(result.problems, marked=marked, everything=everything)
 
 
 @command("verify", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -73,5 +73,5 @@ def verify_command(
         "bytes_read": result.bytes_read,
         "problems": [problem.message for problem in result.problems],
     }
-    context.emit("repo-verify", document, lambda: _print(result))
+    context.emit("repo-verify", document, lambda: _print(result, marked=mark, everything=share == 1))
     return int(ExitCode.INTEGRITY) if result.problems else 0

@@ -10,8 +10,17 @@ import click
 from cw_snapshot.cli.command import Context, command, settings_options
 from cw_snapshot.cli.tables import size_text
 from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.storage.errors import (
+    ChunkDamagedError,
+    IntegrityError,
+    ObjectMissingError,
+    ObjectTooShortError,
+    PackDamagedError,
+)
 from cw_snapshot.storage.marks import distrust_packs, mark_bad, unmark
 from cw_snapshot.storage.verify import VerifyResult, verify_snapshot
+
+_DAMAGED_DATA = (ChunkDamagedError, PackDamagedError, ObjectMissingError, ObjectTooShortError)
 
 
 def parse_share(text: str, flag: str = "--sample", *, least: float = 1e-9) -> float:
@@ -30,22 +39,43 @@ def any_seed() -> int:
     return secrets.randbits(32)
 
 
-def print_problems(problems: Sequence[CwError]) -> None:
-    """What is wrong, and once each what helps."""
+def _fix_after_verify(problem: CwError, *, marked: bool, everything: bool) -> str:
+    """Damage found by other commands sends people to a verification. This is the step after that."""
+    if not isinstance(problem, _DAMAGED_DATA) and type(problem) is not IntegrityError:
+        return problem.fix
+    if not marked:
+        return (
+            "`cw-snapshot repo verify --read-data --mark` marks all damaged snapshots, and keeps new ones "
+            "from relying on damaged packs; until then restore a sound snapshot."
+        )
+    return (
+        "take a new snapshot if the job still runs: it relies on nothing that was found damaged, and mends "
+        "older ones as far as the job still has the same pages. Otherwise restore a sound snapshot; "
+        "`cw-snapshot rm` deletes damaged ones."
+    ) + ("" if everything else " `cw-snapshot repo verify --read-data --mark` checks everything else.")
+
+
+def print_problems(problems: Sequence[CwError], *, marked: bool, everything: bool = False) -> None:
+    """What is wrong, and once each what helps.
+
+    :param marked: the command was given --mark.
+    :param everything: it has read all data of the repository.
+    """
     for problem in problems:
         click.echo(f"  {problem.message}")
-    for fix in dict.fromkeys(problem.fix for problem in problems):
+    fixes = (_fix_after_verify(problem, marked=marked, everything=everything) for problem in problems)
+    for fix in dict.fromkeys(fixes):
         click.echo(f"Fix: {fix}")
 
 
-def _print(result: VerifyResult) -> None:
+def _print(result: VerifyResult, *, marked: bool) -> None:
     verdict = "is DAMAGED" if result.harmed else "is sound"
     click.echo(f"{result.ref.job}/{result.ref.snapshot} {verdict}")
     click.echo(
         f"  {result.manifests} manifests, {result.packs} packs, {result.chunks} chunks; "
         f"{result.chunks_read} chunks read back ({size_text(result.bytes_read)})"
     )
-    print_problems(result.problems)
+    print_problems(result.problems, marked=marked)
 
 
 @command("verify", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -93,5 +123,5 @@ def verify_command(context: Context, sample: str, seed: int | None, mark: bool, 
         "bytes_read": result.bytes_read,
         "problems": [p.message for p in result.problems],
     }
-    context.emit("verify", document, lambda: _print(result))
+    context.emit("verify", document, lambda: _print(result, marked=mark))
     return 0 if result.ok else int(ExitCode.INTEGRITY)

@@ -16,7 +16,7 @@ from cw_snapshot.errors import CwError, ExitCode
 class IntegrityError(CwError):
     """{name} is damaged: {what}.
 
-    Fix: `cw-snapshot verify` lists what else is damaged and which snapshots are whole.
+    Fix: `cw-snapshot repo verify` lists what else is damaged and which snapshots are whole.
     """
 
     exit_code = ExitCode.INTEGRITY
@@ -112,14 +112,14 @@ class UnsupportedFormatError(IntegrityError):
 class ObjectMissingError(IntegrityError):
     """{name} is missing from {store}.
 
-    Fix: `cw-snapshot verify` lists what else is missing and which snapshots are whole.
+    Fix: `cw-snapshot repo verify` lists what else is missing and which snapshots are whole.
     """
 
 
 class ObjectTooShortError(IntegrityError):
     """{name} in {store} ends before byte {end}: it was truncated.
 
-    Fix: `cw-snapshot verify` lists what else is damaged and which snapshots are whole.
+    Fix: `cw-snapshot repo verify` lists what else is damaged and which snapshots are whole.
     """
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from cw_snapshot.storage.broker import LocalBroker
 from cw_snapshot.storage.commit import NodeManifest
 from cw_snapshot.storage.memory import BytesSource
@@ -47,6 +49,25 @@ def test_mark(run: Run, repository: Path) -> None:
     marked = {s["job"]: s["marked"] for s in run("list", "--json").json["snapshots"]}
     assert marked == {"lost": True, "unindexed": False}
     assert list((repository / "trash").iterdir()), "no take relies on it"
+
+
+@pytest.mark.parametrize("damage", ["truncated", "flipped", "missing"])
+def test_the_advice_leads_on_and_helps(run: Run, repository: Path, damage: str) -> None:
+    run("repo", "init")
+    take(repository, "job")
+    (pack,) = (repository / "packs").glob("*/*")
+    data = bytearray(pack.read_bytes())
+    data[20] ^= 1
+    pack.write_bytes(data[:-9] if damage == "truncated" else data)
+    if damage == "missing":
+        pack.unlink()
+    for command in (["verify", "latest:job"], ["repo", "verify", "--read-data"]):
+        assert "Fix: `cw-snapshot repo verify --read-data --mark`" in run(*command).out
+    advice = run("repo", "verify", "--read-data", "--mark").out.partition("Fix: ")[2]
+    assert advice.startswith("take a new snapshot")
+    assert "verify" not in advice
+    take(repository, "job")
+    assert "2 of 2 snapshots are sound" in run("repo", "verify", "--read-data").out
 
 
 def test_shares(run: Run, snapshot: str) -> None:
