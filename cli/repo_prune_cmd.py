@@ -59,8 +59,9 @@ def _policy(counts: dict[str, int], within: str | None, zone: str) -> RetentionP
     )
 
 
-def _print(result: PruneResult, options: PruneOptions) -> None:
+def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> None:
     done = "would be " if options.dry_run else ""
+    outcome = "deleted, but not freed" if versioned else "freed"
     gone = set(result.removed)
     for verdict in result.verdicts:
         why = f"kept: {', '.join(verdict.reasons)}" if verdict.stays else f"{done}deleted"
@@ -68,7 +69,7 @@ def _print(result: PruneResult, options: PruneOptions) -> None:
             why = "could not be deleted"
         click.echo(f"{verdict.ref.job}/{verdict.ref.snapshot}  {why}")
     click.echo(
-        f"{size_text(result.deleted_bytes)} {done}freed: {result.deleted} packs"
+        f"{size_text(result.deleted_bytes)} {done}{outcome}: {result.deleted} packs"
         + ("" if options.at_once else " that were condemned earlier")
     )
     if result.copied_bytes:
@@ -137,14 +138,16 @@ def prune_command(
     if job is not None and not repository.list_snapshots(job):
         raise SnapshotNotFoundError(token=f"latest:{job}")
     result = prune(repository, options, told=note)
+    versioned = bool(result.deleted or result.condemned) and repository.backend.keeps_deleted()
     document = {
         "dry_run": dry_run,
         "snapshots": [
             {"job": v.ref.job, "snapshot": v.ref.snapshot, "kept": list(v.reasons)} for v in result.verdicts
         ],
         "deleted": [f"{ref.job}/{ref.snapshot}" for ref in result.removed],
-        "freed_packs": result.deleted,
-        "freed_bytes": result.deleted_bytes,
+        "freed_packs": 0 if versioned else result.deleted,
+        "freed_bytes": 0 if versioned else result.deleted_bytes,
+        "versioned_bytes": result.deleted_bytes if versioned else 0,
         "copied_bytes": result.copied_bytes,
         "condemned_packs": result.condemned,
         "condemned_bytes": result.condemned_bytes,
@@ -155,7 +158,12 @@ def prune_command(
         "problems": [problem.message for problem in result.problems],
     }
     tell = context.answer if dry_run else context.emit
-    tell("repo-prune", document, lambda: _print(result, options))
+    tell("repo-prune", document, lambda: _print(result, options, versioned=versioned))
+    if versioned:
+        note(
+            "warning: the bucket keeps deleted objects as old versions (versioning or object lock). Their "
+            "space is freed when a lifecycle rule expires noncurrent versions, and their retention is over"
+        )
     if result.retained:
         note(f"{result.retained} objects are retained: the store does not let us delete them")
     if result.full:

@@ -129,6 +129,10 @@ class Backend(ABC):
         store has to tell it, too. None where that can't be done."""
         return None
 
+    def keeps_deleted(self) -> bool:
+        """Whether deleted objects are known to keep their space, as in a bucket with versioning."""
+        return False
+
     def check_writable(self) -> None:  # noqa: B027  # a store may have nothing to ask beforehand
         """Find out before anything depends on it whether `put` can work.
 

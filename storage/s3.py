@@ -19,24 +19,23 @@ from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
-from urllib.parse import urlsplit
+from typing import TYPE_CHECKING, Any, TypeVar
 
-import boto3
 import tenacity
-from botocore.config import Config
 
 from cw_snapshot.storage.backend import Backend, StoredObject, check_name, check_prefix, is_name
 from cw_snapshot.storage.errors import (
     ObjectMissingError,
     ObjectTooShortError,
     StoreError,
+    StoreKeysError,
     StoreNotPermittedError,
     StoreUnreachableError,
 )
 from cw_snapshot.storage.layout import PROBES
 from cw_snapshot.storage.pages import Bytes
 from cw_snapshot.storage.s3_address import S3Address
+from cw_snapshot.storage.s3_clients import Clients
 from cw_snapshot.storage.s3_errors import (
     ABSENT,
     BEYOND_END,
@@ -47,58 +46,36 @@ from cw_snapshot.storage.s3_errors import (
     code_of,
     explain,
 )
+from cw_snapshot.storage.s3_upload import Body, checksum_arguments
 
 if TYPE_CHECKING:
     from types_boto3_s3 import S3Client
 
-CONNECT = timedelta(seconds=5)
-SILENCE = timedelta(seconds=60)
-"""How long a server may say nothing before it is asked again."""
 _FIRST = timedelta(seconds=10)
 """How long a store that never answered is tried."""
 _SHORTEST_WAIT, _LONGEST_WAIT = 0.2, 5.0
 """Seconds between two tries: a store that comes back is noticed after the longest one."""
 _SLICE = timedelta(seconds=0.1)
 """Of a wait: so much later an operation that ends is noticed."""
-_CONNECTIONS = 32
-_ALGORITHMS = {"crc64nvme": "CRC64NVME", "crc32": "CRC32"}
-_REGION = "us-east-1"
-_AWS = (".amazonaws.com", ".amazonaws.com.cn")
+_AUTO_CHECKSUMS = ("crc32", "off", "md5")
+"""What `checksum=auto` tries. Older servers know only MD5, which is slow, and demand it with object lock."""
 
 T = TypeVar("T")
-
-
-class RangeStatusError(Exception):
-    """The server answers ranges in a way that only boto3 understands."""
-
-
-class DataClient(Protocol):
-    """What moves the bytes of objects when boto3 does not. It tries once.
-
-    Every error is a `StoreError`: a `StoreUnreachableError` if another try may help.
-    """
-
-    def put(self, key: str, data: Bytes) -> None:
-        """Store an object."""
-
-    def get_range(self, key: str, offset: int, length: int) -> Bytes | None:
-        """At most `length` bytes from `offset`, fewer if the object ends; None if there is no object or it
-        ends before `offset`. `length` is not 0.
-
-        :raises RangeStatusError: another client has to ask.
-        """
 
 
 @dataclass(slots=True)
 class _Found:
     """What was found out about the store, for all views of it."""
 
-    client: S3Client
+    uploader: S3Client
+    checksum: str
+    """What uploads carry."""
     answers: bool = False
     """It has said something."""
     writable: bool = False
     """It has kept what was put."""
-    usual_ranges: bool = True
+    versioned: bool | None = None
+    """Whether a delete has left a delete marker; None before the first delete."""
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
@@ -113,16 +90,8 @@ class S3Backend(Backend):
         self.address = address
         self._stopped: Callable[[], bool] = lambda: False
         with self._explained("connect"):
-            self.session = boto3.session.Session()
-            self.path_style = address.path_style
-            """Whether the bucket is in the path."""
-            self.certificates: str | None = (
-                str(address.ca) if address.ca else self.session._session.get_config_variable("ca_bundle")
-            )
-            """File of the authorities to trust; None: the system's."""
-            self._found = _Found(self._connect(checksums=address.checksum != "off"))
-        self.data: DataClient | None = None
-        """What moves the bytes of objects, if not boto3."""
+            self._clients = Clients(address)
+        self._found = _Found(self._clients.general, "off")  # until the first write has probed the store
 
     @property
     def location(self) -> str:
@@ -131,7 +100,7 @@ class S3Backend(Backend):
     @property
     def client(self) -> S3Client:
         """boto3's, for what the verbs don't offer."""
-        return self._found.client
+        return self._clients.general
 
     def abandoned_when(self, stopped: Callable[[], bool]) -> S3Backend:
         view = copy(self)
@@ -141,13 +110,9 @@ class S3Backend(Backend):
     # --- the verbs --------------------------------------------------------------------------
 
     def put(self, name: str, data: Bytes) -> None:
-        key = self._key(name)
+        self._key(name)
         self._prove()
-        if self.data is not None:
-            put = self.data.put
-            self._persist(lambda: put(key, data))
-        else:
-            self._persist(lambda: self._put(name, data))
+        self._persist(lambda: self._put(name, data))
 
     def put_if_absent(self, name: str, data: Bytes) -> bool:
         self._key(name)
@@ -172,10 +137,10 @@ class S3Backend(Backend):
         return self._persist(create)
 
     def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
-        key = self._key(name)
+        self._key(name)
         found: Bytes | None = None
         if length != 0:
-            found = self._persist(lambda: self._get_range(name, key, offset, length))
+            found = self._persist(lambda: self._get(name, offset, length))
         if found is None:  # there is nothing at `offset`, or nothing was asked for
             size = self.head(name)
             if size is None:
@@ -208,65 +173,71 @@ class S3Backend(Backend):
         except StoreError as error:
             if code_of(error.__cause__) in ABSENT:
                 return None
-            if isinstance(error, StoreNotPermittedError):  # a HEAD is not told why, a GET is
+            if not isinstance(error, StoreUnreachableError):  # a HEAD is not told why, a GET is
                 self._persist(lambda: self._get(name, 0, 1))
             raise
 
     def delete(self, name: str) -> None:
         key = self._key(name)
-        self._persist(lambda: self._ask("delete", name, self.client.delete_object, Key=key))
+        answer = self._persist(lambda: self._ask("delete", name, self.client.delete_object, Key=key))
+        self._found.versioned = self._found.versioned or bool(answer.get("DeleteMarker"))
+
+    def keeps_deleted(self) -> bool:
+        """Answers to deletes tell. Before the first one the bucket is asked, which not all keys may do."""
+        if self._found.versioned is not None:
+            return self._found.versioned
+        try:
+            return "Status" in self._ask("get", "versioning", self.client.get_bucket_versioning)
+        except StoreError:
+            return False
 
     def check_writable(self) -> None:
-        """Store a small object, read it and delete it.
-
-        Some servers refuse the checksums that newer clients send, others keep their framing as part of
-        the object (https://github.com/boto/boto3/issues/4409): without `checksum=` in the address, these
-        get no checksums.
-        """
-        name, data = f"{PROBES}{secrets.token_hex(8)}", secrets.token_bytes(4096)
-        try:
-            kept = self._try_to_keep(name, data)
-        except StoreError as error:
-            if self.address.checksum != "auto" or code_of(error.__cause__) not in NO_CHECKSUMS:
-                raise
-            kept = False
-        if not kept and self.address.checksum == "auto":
-            self._found.client = self._connect(checksums=False)
-            kept = self._try_to_keep(name, data)
-        if not kept:
-            what = "it does not give back the bytes that were stored"
-            raise StoreError(store=self.location, what=what, evidence=[name])
-        self._found.writable = True
+        """Store a small object, read it and delete it."""
+        if not self._prove():
+            self._probe()
 
     # --- what they have in common -----------------------------------------------------------
 
-    def _prove(self) -> None:
-        """Before the first object is stored."""
-        with self._found.lock:
-            if not self._found.writable:
-                self.check_writable()
+    def _prove(self) -> bool:
+        """Before the first object is stored, find a checksum that the store accepts; whether this call did.
 
-    def _try_to_keep(self, name: str, data: bytes) -> bool:
+        Some servers refuse the newer ones (https://github.com/boto/boto3/issues/4409), and buckets with a
+        default retention refuse uploads without any.
+        """
+        with self._found.lock:
+            if self._found.writable:
+                return False
+            wanted = self.address.checksum
+            refusals: list[StoreError] = []
+            for checksum in _AUTO_CHECKSUMS if wanted == "auto" else (wanted,):
+                with self._explained("connect"):
+                    self._found.uploader, self._found.checksum = self._clients.uploader(checksum), checksum
+                try:
+                    self._probe()
+                except StoreError as error:
+                    if code_of(error.__cause__) not in NO_CHECKSUMS:
+                        raise
+                    refusals.append(error)
+                else:
+                    self._found.writable = True
+                    return True
+            if wanted != "auto" and type(refusals[0]) is StoreError:
+                refusals[0].fix = f"remove `checksum={wanted}` from the address: the store may need another."
+            raise refusals[0]
+
+    def _probe(self) -> None:
+        name, data = f"{PROBES}{secrets.token_hex(8)}", secrets.token_bytes(4096)
         self._persist(lambda: self._put(name, data))
         kept = self._persist(lambda: self._get(name, 0, None))
         with suppress(StoreNotPermittedError):  # keys that may only add
             self.delete(name)
-        return kept == data
+        if kept != data:
+            what = "it does not give back the bytes that were stored"
+            raise StoreError(store=self.location, what=what, evidence=[name])
 
-    def _put(self, name: str, data: Bytes, **conditions: Any) -> None:
-        body = data if isinstance(data, bytes | bytearray) else bytes(data)
-        algorithm = _ALGORITHMS.get(self.address.checksum)
-        if algorithm is not None:
-            conditions["ChecksumAlgorithm"] = algorithm
-        self._ask("put", name, self.client.put_object, Key=self._key(name), Body=body, **conditions)
-
-    def _get_range(self, name: str, key: str, offset: int, length: int | None) -> Bytes | None:
-        if self.data is not None and length is not None and self._found.usual_ranges:
-            try:
-                return self.data.get_range(key, offset, length)
-            except RangeStatusError:
-                self._found.usual_ranges = False
-        return self._get(name, offset, length)
+    def _put(self, name: str, data: Bytes, **conditions: str) -> None:
+        more = checksum_arguments(self._found.checksum, data) | conditions
+        self._ask("put", name, self._found.uploader.put_object, Key=self._key(name), Body=Body(data), **more)
 
     def _get(self, name: str, offset: int, length: int | None) -> bytes | None:
         """None when there is nothing at `offset`, or no object."""
@@ -317,6 +288,12 @@ class S3Backend(Backend):
             yield
         except CLIENT_ERRORS as error:
             raise explain(error, store=self.location, bucket=self.address.bucket, asked=asked) from error
+        except RuntimeError as error:
+            if "still expired" not in str(error):  # botocore has no class for keys that it can't renew
+                raise
+            raise StoreKeysError(
+                store=self.location, what="they have expired", evidence=[str(error)]
+            ) from error
 
     def _persist(self, once: Callable[[], T]) -> T:
         """Try until the store answers, or patience ends."""
@@ -352,30 +329,3 @@ class S3Backend(Backend):
     def _key(self, name: str) -> str:
         check_name(name)
         return self.address.prefix + name
-
-    def _connect(self, *, checksums: bool) -> S3Client:
-        """A client with the endpoint of the address, or that of the environment."""
-        client = self._client_for("virtual", checksums=checksums)
-        if self.path_style is None:
-            self.path_style = not (urlsplit(client.meta.endpoint_url).hostname or "").endswith(_AWS)
-        return self._client_for("path", checksums=checksums) if self.path_style else client
-
-    def _client_for(self, style: Literal["virtual", "path"], *, checksums: bool) -> S3Client:
-        when: Literal["when_supported", "when_required"] = "when_supported" if checksums else "when_required"
-        return self.session.client(
-            "s3",
-            endpoint_url=self.address.endpoint,
-            region_name=self.address.region or self.session.region_name or _REGION,
-            verify=self.certificates,
-            config=Config(
-                connect_timeout=CONNECT.total_seconds(),
-                read_timeout=SILENCE.total_seconds(),
-                retries={"total_max_attempts": 1},
-                max_pool_connections=_CONNECTIONS,
-                s3={"addressing_style": style},
-                request_checksum_calculation=when,
-                # What is read is checked by our own hashes, and some servers (rclone) send the checksum
-                # of the whole object with a part of it.
-                response_checksum_validation="when_required",
-            ),
-        )

@@ -7,7 +7,7 @@ What can be said after the question mark, each at most once:
 `path_style`    `true`: the bucket in the path, `false`: in the host name; without it `false` for AWS alone
 `ca`            file with the certificate authorities to trust; without it `AWS_CA_BUNDLE`, then the system's
 `checksum`      `auto` (what the server takes), `crc64nvme`, `crc32`, `off`
-`client`        `auto` (`obstore` for data if it is installed and suits), `boto3`, `obstore`
+`client`        `auto`, `boto3` or `obstore`: accepted, and has no effect
 `patience`      seconds that one verb is tried again while the store does not answer; 300 without it
 
 Keys are never in an address: it is printed, and shown by `ps`.
@@ -47,7 +47,6 @@ class S3Address:
     path_style: bool | None = None
     ca: Path | None = None
     checksum: str = "auto"
-    client: str = "auto"
     patience: timedelta = PATIENCE
 
     @property
@@ -83,6 +82,7 @@ def _parse(url: str) -> S3Address:
     if parts.fragment:
         raise ValueError("it has a #")
     given = _options(parts.query)
+    _choice(given, "client", CLIENTS)
     return S3Address(
         bucket=parts.netloc,
         prefix=prefix and f"{prefix}/",
@@ -93,7 +93,6 @@ def _parse(url: str) -> S3Address:
         else None,
         ca=given_path(given["ca"]) if "ca" in given else None,
         checksum=_choice(given, "checksum", CHECKSUMS),
-        client=_choice(given, "client", CLIENTS),
         patience=_seconds(given["patience"]) if "patience" in given else PATIENCE,
     )
 

@@ -6,8 +6,11 @@ Every error becomes one the user can act on. Those that may go away by themselve
 
 from __future__ import annotations
 
+import re
+
 from botocore import exceptions as boto
 from botocore.parsers import ResponseParserError
+from urllib3.exceptions import HTTPError
 
 from cw_snapshot.storage.errors import (
     BucketNotFoundError,
@@ -27,8 +30,9 @@ UNSUPPORTED = frozenset({"NotImplemented", "501"})
 NO_CHECKSUMS = UNSUPPORTED | {
     "InvalidArgument", "InvalidRequest", "InvalidHeader", "MissingContentLength", "MalformedTrailerError",
     "XAmzContentSHA256Mismatch", "SignatureDoesNotMatch", "BadDigest", "InvalidDigest", "400", "411",
+    "MissingContentMD5", "AccessDenied",
 }  # fmt: skip
-"""What servers answer that don't know the checksums of newer clients."""
+"""What servers answer that want another checksum, or whose policy wants the body signed."""
 _KEYS = frozenset(
     {
         "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken", "TokenRefreshRequired",
@@ -37,8 +41,13 @@ _KEYS = frozenset(
 )  # fmt: skip
 _DENIED = frozenset({"AccessDenied", "AllAccessDisabled", "AccountProblem", "MethodNotAllowed", "403", "405"})
 _FULL = frozenset(
-    {"InsufficientStorage", "QuotaExceeded", "XMinioStorageFull", "EntityTooLarge", "507", "413"}
-)
+    {
+        "InsufficientStorage", "EntityTooLarge", "507", "413",
+        "QuotaExceeded", "InsufficientCapacity",  # Ceph
+        "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded",
+    }
+)  # fmt: skip
+_ELSEWHERE = frozenset({"PermanentRedirect", "IllegalLocationConstraintException", "301", "302", "308"})
 _AGAIN = frozenset(
     {
         "SlowDown", "RequestTimeout", "RequestTimeoutException", "ThrottlingException", "Throttling",
@@ -49,6 +58,8 @@ _AGAIN = frozenset(
 )  # fmt: skip
 """Besides all with status 500 and above. Digests may not fit because the way damaged the bytes.
 https://docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html"""
+_BROKEN_TLS = re.compile("EOF|BAD_RECORD_MAC|BAD_LENGTH")
+"""How OpenSSL reports a connection that broke, which is no fault of the certificate."""
 _NO_KEYS = (
     boto.NoCredentialsError,
     boto.PartialCredentialsError,
@@ -63,10 +74,18 @@ _TRANSPORT = (
     boto.IncompleteReadError,
     boto.ResponseStreamingError,
     ResponseParserError,  # the answer broke off
+    HTTPError,  # botocore lets a TLS error in the middle of a body through
 )
 
-CLIENT_ERRORS = (boto.BotoCoreError, boto.ClientError, ResponseParserError)
+CLIENT_ERRORS = (boto.BotoCoreError, boto.ClientError, ResponseParserError, HTTPError)
 """All that the client raises."""
+
+
+class BucketElsewhereError(StoreError):
+    """The store {store} says that the bucket is elsewhere: {what}.
+
+    Fix: give the bucket's `region=` in the address, and the `endpoint=` of that region if there is one.
+    """
 
 
 def code_of(error: BaseException | None) -> str:
@@ -80,7 +99,7 @@ def explain(error: Exception, *, store: str, bucket: str, asked: str) -> StoreEr
     :param asked: the verb and the object.
     """
     evidence = [f"{asked}: {_one_line(error)}"]
-    if isinstance(error, boto.SSLError):
+    if isinstance(error, boto.SSLError) and not _BROKEN_TLS.search(str(error)):
         return StoreCertificateError(store=store, what=_reason(error), evidence=evidence)
     if isinstance(error, _NO_KEYS):
         return StoreKeysError(store=store, what=_one_line(error), evidence=evidence)
@@ -96,12 +115,22 @@ def explain(error: Exception, *, store: str, bucket: str, asked: str) -> StoreEr
         return BucketNotFoundError(store=store, bucket=bucket, evidence=evidence)
     if code == "RequestTimeTooSkewed":
         what += " (the clock of this machine and that of the store differ)"
-    for kind, codes in ((StoreKeysError, _KEYS), (StoreFullError, _FULL), (StoreDeniedError, _DENIED)):
-        if code in codes:
-            return kind(store=store, what=what, evidence=evidence)
+    if region := error.response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("x-amz-bucket-region"):
+        evidence.append(f"the bucket's region is {region[:40]}")
+    kinds = {
+        StoreKeysError: _KEYS,
+        StoreFullError: _FULL,
+        StoreDeniedError: _DENIED,
+        BucketElsewhereError: _ELSEWHERE,
+        StoreUnreachableError: _AGAIN,
+    }
+    for sign in (code, str(status)):  # servers invent codes; then the status tells
+        for kind, signs in kinds.items():
+            if sign in signs:
+                return kind(store=store, what=what, evidence=evidence)
     if code in UNSUPPORTED or status == 501:
         return StoreError(store=store, what=what, evidence=evidence)
-    if status >= 500 or code in _AGAIN:
+    if status >= 500:
         return StoreUnreachableError(store=store, what=what, evidence=evidence)
     return StoreError(store=store, what=what, evidence=evidence)
 

@@ -15,6 +15,9 @@ _LONGEST = 60.0
 class Fault:
     """What happens to one request. This one: nothing."""
 
+    hangs_up = False
+    """After the piece that `after` returned last."""
+
     def before(self, request: bytes) -> bytes | None:
         """An answer instead of the server's, given the head of the request."""
         return None
@@ -31,9 +34,10 @@ class Fault:
 class Status(Fault):
     """The server says that it can't."""
 
-    def __init__(self, status: int, code: str) -> None:
+    def __init__(self, status: int, code: str, region: str = "") -> None:
         body = f"<Error><Code>{code}</Code><Message>as ordered</Message></Error>".encode()
         head = f"HTTP/1.1 {status} Bad\r\nContent-Type: application/xml\r\nContent-Length: {len(body)}\r\n"
+        head += f"x-amz-bucket-region: {region}\r\n" if region else ""
         self._answer = f"{head}Connection: close\r\n\r\n".encode() + body
 
     def before(self, request: bytes) -> bytes | None:
@@ -58,11 +62,16 @@ class Cut(Fault):
     """The answer breaks off after some bytes."""
 
     def __init__(self, after: int) -> None:
-        self._left = after
+        self._after = after
+
+    def before(self, request: bytes) -> bytes | None:
+        self._left = self._after  # anew for each request
+        return None
 
     def after(self, answer: bytes) -> bytes | None:
         part = answer[: self._left]
         self._left -= len(part)
+        self.hangs_up = not self._left
         return part or None
 
 
@@ -150,6 +159,8 @@ class Proxy:
                 if (passed := fault.after(piece)) is None:
                     return
                 client.sendall(passed)
+                if fault.hangs_up:
+                    return
 
 
 @contextmanager

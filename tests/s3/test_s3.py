@@ -1,4 +1,4 @@
-"""What is promised of backends, by S3 servers and both clients."""
+"""What is promised of backends, by S3 servers."""
 
 from __future__ import annotations
 
@@ -9,30 +9,25 @@ from cw_snapshot.storage.s3_open import open_s3
 from tests.s3.servers import Server
 from tests.storage.backend_conformance import BackendConformance
 
-CLIENTS = ("boto3", "obstore")
 
-
-@pytest.mark.parametrize("client", CLIENTS)
 class TestSeaweedfs(BackendConformance):
     RACES = 3  # each takes a second: clients wait so long for its consent to the header
 
     @pytest.fixture
-    def backend(self, seaweedfs: Server, place: str, client: str) -> Backend:
-        return open_s3(seaweedfs.url(place, client=client))
+    def backend(self, seaweedfs: Server, place: str) -> Backend:
+        return open_s3(seaweedfs.url(place))
 
 
-@pytest.mark.parametrize("client", CLIENTS)
 class TestMoto(BackendConformance):
     """It looks whether an object is there, and stores it, in two steps and without a lock."""
 
     test_put_if_absent_has_one_winner = None
 
     @pytest.fixture
-    def backend(self, moto: Server, place: str, client: str) -> Backend:
-        return open_s3(moto.url(place, client=client))
+    def backend(self, moto: Server, place: str) -> Backend:
+        return open_s3(moto.url(place))
 
 
-@pytest.mark.parametrize("client", CLIENTS)
 class TestRclone(BackendConformance):
     """It ignores If-None-Match, which the repository finds out, and shows files that are half-written."""
 
@@ -42,5 +37,5 @@ class TestRclone(BackendConformance):
     test_readers_see_all_or_nothing = None
 
     @pytest.fixture
-    def backend(self, rclone: Server, place: str, client: str) -> Backend:
-        return open_s3(rclone.url(place, client=client))
+    def backend(self, rclone: Server, place: str) -> Backend:
+        return open_s3(rclone.url(place))

@@ -46,10 +46,9 @@ def proxy(seaweedfs: Server) -> Iterator[Proxy]:
         yield proxy
 
 
-@pytest.fixture(params=["boto3", "obstore"])
-def store(request: pytest.FixtureRequest, proxy: Proxy, place: str) -> S3Backend:
-    backend = open_s3(f"s3://{BUCKET}/{place}?endpoint={proxy.endpoint}&client={request.param}")
-    assert (backend.data is None) == (request.param == "boto3")
+@pytest.fixture
+def store(proxy: Proxy, place: str) -> S3Backend:
+    backend = open_s3(f"s3://{BUCKET}/{place}?endpoint={proxy.endpoint}")
     backend.put("there", DATA)
     return backend
 
@@ -92,10 +91,9 @@ def test_an_answer_that_breaks_off_is_never_taken_for_whole(
         assert verb() == expected
 
 
-@pytest.mark.parametrize("client", ["boto3", "obstore"])
-def test_a_server_that_does_not_know_ranges(moto: Server, place: str, client: str) -> None:
+def test_a_server_that_does_not_know_ranges(moto: Server, place: str) -> None:
     with proxy_to(moto.port) as proxy:
-        store = open_s3(f"s3://{BUCKET}/{place}?endpoint={proxy.endpoint}&client={client}")
+        store = open_s3(f"s3://{BUCKET}/{place}?endpoint={proxy.endpoint}")
         store.put("there", DATA)
         proxy.inject(*[Without(b"range")] * 20)
         for offset, length in ((0, 10), (7, 200_000), (299_000, 1000), (5, None)):
@@ -115,9 +113,8 @@ def test_whoever_made_it_made_it_though_the_answer_was_lost(store: S3Backend, pr
     assert bytes(store.get_range("mine")) == b"first"
 
 
-@pytest.mark.parametrize("client", ["boto3", "obstore"])
-def test_a_store_that_stays_away_ends_the_patience(proxy: Proxy, place: str, client: str) -> None:
-    store = open_s3(f"s3://{BUCKET}/{place}?endpoint={proxy.endpoint}&client={client}&patience=2")
+def test_a_store_that_stays_away_ends_the_patience(proxy: Proxy, place: str) -> None:
+    store = open_s3(f"s3://{BUCKET}/{place}?endpoint={proxy.endpoint}&patience=2")
     store.put("a", DATA)
     proxy.inject(*[Status(500, "InternalError")] * 1000)
     for verb in (lambda: store.put("b", DATA), lambda: store.get_range("a", 0, 10)):
@@ -142,11 +139,10 @@ def test_an_operation_that_ends_does_not_wait_for_the_store(store: S3Backend, pr
     store.put("b", DATA)  # the store itself has not ended
 
 
-@pytest.mark.parametrize("client", ["boto3", "obstore"])
-def test_a_store_that_was_gone_for_a_while(tmp_path: Path, client: str) -> None:
+def test_a_store_that_was_gone_for_a_while(tmp_path: Path) -> None:
     """Killed, and started again on the same data a few seconds later; then silent for some."""
     with servers.running(servers.seaweedfs(tmp_path)) as server:
-        store = open_s3(server.url("x", client=client))
+        store = open_s3(server.url("x"))
         store.put("before", DATA)
         server.end()
         waiting = threading.Thread(target=store.put, args=("during", DATA))
@@ -173,7 +169,6 @@ def test_nobody_listens_at_the_address(place: str) -> None:
     assert "Connection refused" in str(error.value)
 
 
-@pytest.mark.parametrize("client", ["boto3", "obstore"])
 @pytest.mark.parametrize(
     ("wrong", "kind", "told"),
     [
@@ -186,7 +181,6 @@ def test_nobody_listens_at_the_address(place: str) -> None:
 def test_keys_that_are_not_accepted(
     seaweedfs: Server,
     monkeypatch: pytest.MonkeyPatch,
-    client: str,
     wrong: dict[str, str],
     kind: type[StoreError],
     told: str,
@@ -195,7 +189,7 @@ def test_keys_that_are_not_accepted(
         monkeypatch.setenv(name, value)
     for ask in (lambda store: store.put("a", b""), Repository.open):
         with pytest.raises(kind) as error:
-            ask(open_s3(seaweedfs.url("x", client=client)))
+            ask(open_s3(seaweedfs.url("x")))
         assert error.value.exit_code == ExitCode.NOT_PERMITTED
         assert told in str(error.value)
 
@@ -243,7 +237,7 @@ def with_checksum(head: bytes) -> bool:
 
 def test_a_server_that_refuses_checksums_gets_none(proxy: Proxy, place: str) -> None:
     proxy.inject(*[Status(400, "InvalidRequest")] * 1000, into=with_checksum)
-    store = open_s3(f"s3://{BUCKET}/{place}?endpoint={proxy.endpoint}&client=boto3")
+    store = open_s3(f"s3://{BUCKET}/{place}?endpoint={proxy.endpoint}")
     store.put("a", DATA)
     assert store.put_if_absent("b", DATA)
     assert bytes(store.get_range("a")) == DATA
@@ -253,6 +247,6 @@ def test_a_server_that_refuses_checksums_gets_none(proxy: Proxy, place: str) -> 
 def test_checksums_are_sent_when_wanted(proxy: Proxy, place: str, checksum: str, sent: bool) -> None:
     seen: list[bool] = []
     proxy.inject(Fault(), into=lambda head: bool(seen.append(with_checksum(head))))
-    store = open_s3(f"s3://{BUCKET}/{place}?endpoint={proxy.endpoint}&client=boto3&checksum={checksum}")
+    store = open_s3(f"s3://{BUCKET}/{place}?endpoint={proxy.endpoint}&checksum={checksum}")
     assert store.put_if_absent("a", DATA)
     assert any(seen) == sent

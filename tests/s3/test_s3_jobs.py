@@ -36,9 +36,10 @@ def is_pack(head: bytes) -> bool:
     return head.startswith(b"PUT") and b"/packs/" in head
 
 
-@pytest.mark.parametrize("client", ["boto3", "obstore"])
-def test_a_job_comes_back_from_a_bucket(engine: Engine, seaweedfs: Server, place: str, client: str) -> None:
-    use(engine, seaweedfs.url(place, client=client))
+@pytest.mark.parametrize("awscrt", [False, True])
+def test_a_job_comes_back_from_a_bucket(engine: Engine, seaweedfs: Server, place: str, awscrt: bool) -> None:
+    engine.environment["BOTO_DISABLE_CRT"] = str(not awscrt).lower()
+    use(engine, seaweedfs.url(place, checksum="crc64nvme" if awscrt else "auto"))
     engine.counter()
     report = engine.take("counter")
     engine.wait_lines("counter", 3)

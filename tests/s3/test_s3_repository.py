@@ -1,4 +1,4 @@
-"""Repositories in S3: what the servers can, and that both clients see the same."""
+"""Repositories in S3: what the servers can do."""
 
 from __future__ import annotations
 
@@ -31,26 +31,12 @@ def test_whether_a_server_knows_conditions_is_found_out(
         Repository.init(open_s3(found.url(place)))
 
 
-@pytest.mark.parametrize(("writer", "reader"), [("boto3", "obstore"), ("obstore", "boto3")])
-def test_the_clients_read_each_others_objects(
-    seaweedfs: Server, place: str, writer: str, reader: str
-) -> None:
-    stream = [(0, random_pages(2000, 1))]
-    commit = take(
-        Repository.init(open_s3(seaweedfs.url(place, client=writer)), chunker=SMALL_CHUNKS), {"mem": stream}
-    )
-    again = Repository.open(seaweedfs.url(place, client=reader))
-    assert pour(again, manifest_of(commit))["mem"].pages == pages_of(stream)
-    assert verify_snapshot(again, commit.ref, threads=2).ok
-
-
 def test_prune(seaweedfs: Server, place: str) -> None:
     made = Repository.init(open_s3(seaweedfs.url(place)), chunker=SMALL_CHUNKS)
     gone, kept = (take(made, {"mem": [(0, random_pages(100, seed))]}) for seed in (1, 2))
     made.delete_snapshot(gone.ref)
     at_once = PruneOptions(grace=timedelta(), alone=True)
-    condemned = prune(made, at_once).condemned
-    assert condemned > 0
-    assert prune(made, at_once).deleted == condemned
+    assert prune(made, at_once).deleted > 0
+    assert not made.backend.keeps_deleted()
     assert set(made.list_packs()) == set(made.load_index().packs)
     assert verify_snapshot(made, kept.ref, threads=2).ok

@@ -86,9 +86,9 @@ class BackendConformance:
 
     def test_missing_objects(self, backend: Backend) -> None:
         assert backend.head("a/b") is None
-        with pytest.raises(ObjectMissingError) as error:
-            backend.get_range("a/b")
-        assert "a/b" in error.value.message
+        for offset, length, _ in RANGES:
+            with pytest.raises(ObjectMissingError, match="a/b"):
+                backend.get_range("a/b", offset, length)
 
     def test_a_part_of_a_name_is_no_object(self, backend: Backend) -> None:
         backend.put("a/b", b"x")

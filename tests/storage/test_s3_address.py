@@ -23,7 +23,7 @@ from cw_snapshot.storage.s3_address import S3Address, parse_s3
             "&checksum=crc64nvme&client=boto3&patience=20",
             S3Address(
                 "b-1.x", "a/", "https://10.0.0.1:9000", "eu-west-3", False, Path("/etc/ca.pem"), "crc64nvme",
-                "boto3", timedelta(seconds=20),
+                timedelta(seconds=20),
             ),
         ),
     ],
