@@ -44,6 +44,8 @@ _PACK = np.dtype([("digest", "u1", (32,)), ("size", "<u8"), ("count", "<u4"), ("
 _ENCRYPTED_PACK = np.dtype([*_PACK.descr, ("salt", "u1", (SALT_SIZE,))])
 
 _KIND = "index"
+_INTERIM = 0xFFFF_FFFF
+"""The mark of a pack whose writer had not finished."""
 
 _Word = TypeVar("_Word", np.uint64, np.uint32, np.uint8)
 
@@ -61,6 +63,8 @@ class IndexedPack:
     entries: Entries
     salt: bytes
     """Of an encrypted pack, else empty."""
+    interim: bool = False
+    """Indexed before its writer had finished: that may still run for hours."""
 
 
 def encode_index(packs: Sequence[IndexedPack], sealer: Sealer, *, unique: bool = False) -> Bytes:
@@ -77,10 +81,11 @@ def encode_index(packs: Sequence[IndexedPack], sealer: Sealer, *, unique: bool =
         row["digest"] = np.frombuffer(bytes.fromhex(pack.digest), dtype=np.uint8)
         row["size"] = pack.size
         row["count"] = len(pack.entries)
+        row["mark"] = _INTERIM if pack.interim else 0
         if sealer.encrypts:
             row["salt"] = np.frombuffer(pack.salt, dtype=np.uint8)
     if unique:
-        table["mark"][:1] = secrets.randbits(32)
+        table["mark"][:1] = secrets.randbelow(_INTERIM)
     total = int(table["count"].sum(dtype=np.uint64))
     header = _HEADER.pack(_MAGIC, version, len(packs), total, bytes.fromhex(sealer.repository_id))
     data = b"".join([header, table.tobytes(), *(pack.entries.tobytes() for pack in packs)])
@@ -122,7 +127,9 @@ def decode_index(data: Bytes, name: str, sealer: Sealer) -> list[IndexedPack]:
             raise IndexDamagedError(name=name, what="a pack has a size that can't be")
         salt = row["salt"].tobytes() if sealer.encrypts else b""
         Footer(part, salt).check(size, name, IndexDamagedError)
-        packs.append(IndexedPack(row["digest"].tobytes().hex(), size, part, salt))
+        packs.append(
+            IndexedPack(row["digest"].tobytes().hex(), size, part, salt, int(row["mark"]) == _INTERIM)
+        )
         begin += count
     return packs
 
@@ -173,6 +180,7 @@ class ChunkIndex:
         self.packs: tuple[str, ...] = tuple(pack.digest for pack in ordered)
         self.pack_sizes: tuple[int, ...] = tuple(pack.size for pack in ordered)
         self.pack_salts: tuple[bytes, ...] = tuple(pack.salt for pack in ordered)
+        self.interim_packs = frozenset(pack.digest for pack in ordered if pack.interim)
         self.loaded = loaded
         self.complete = complete
         self._first_lost = sum(digest not in lost for digest in self.packs)

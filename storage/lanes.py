@@ -42,8 +42,13 @@ class LanePacks:
         max_entries: int,
         uploaders: int,
         worker_init: Callable[[], None] | None = None,
+        on_stored: Callable[[IndexedPack], None] = lambda _: None,
     ) -> None:
-        """Packs are sealed at `target` bytes or `max_entries` chunks; `uploaders` threads store them."""
+        """Packs are sealed at `target` bytes or `max_entries` chunks; `uploaders` threads store them.
+
+        :param on_stored: called by these threads with each pack that is durable.
+        """
+        self._on_stored = on_stored
         self._monitor = monitor
         self._backend = backend
         self._buffers = buffers
@@ -128,6 +133,8 @@ class LanePacks:
         digest, data = pack.builder.seal()
         self._backend.put(pack_name(digest), data)
         footer = pack.builder.footer
+        stored = IndexedPack(digest, len(data), footer.entries, footer.salt)
         with self._monitor.changed:
-            self._stored.append(IndexedPack(digest, len(data), footer.entries, footer.salt))
+            self._stored.append(stored)
         self._buffers.give(pack.buffer)
+        self._on_stored(stored)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
+from cw_snapshot.storage.backend import ASKERS
 from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError, UnsupportedFormatError
 from cw_snapshot.storage.footers import read_footers
 from cw_snapshot.storage.index import ChunkIndex, IndexedPack
@@ -48,22 +50,33 @@ def load_index(
 
 
 def _read_indexes(repository: Repository, on_damage: OnDamage) -> dict[str, IndexedPack]:
-    """All packs that are indexed. Index objects that a prune replaces meanwhile are looked for again."""
+    """All packs that are indexed, although prunes and takes replace index objects meanwhile."""
+
+    def read(digest: str) -> list[IndexedPack] | IntegrityError:
+        try:
+            return repository.read_index(digest)
+        except IntegrityError as error:
+            return error
+
     packs: dict[str, IndexedPack] = {}
-    read: set[str] = set()
-    for last in (*[False] * _TRIES, True):
-        vanished = False
-        for digest in repository.list_indexes():
-            if digest in read:
-                continue
-            try:
-                packs.update((pack.digest, pack) for pack in repository.read_index(digest))
-            except IntegrityError as error:
-                if isinstance(error, ObjectMissingError) and not last:
-                    vanished = True
+    done: set[str] = set()
+    pool = ThreadPoolExecutor(ASKERS)
+    try:
+        for turn in range(_TRIES + 1):
+            # At least twice: a listing that runs during a replacement may miss both the old and the new.
+            again = turn == 0
+            digests = [digest for digest in repository.list_indexes() if digest not in done]
+            for digest, found in zip(digests, pool.map(read, digests), strict=True):
+                if isinstance(found, ObjectMissingError) and turn < _TRIES:
+                    again = True
                     continue
-                on_damage(error)
-            read.add(digest)
-        if not vanished:
-            break
+                if isinstance(found, IntegrityError):
+                    on_damage(found)
+                else:
+                    packs.update((pack.digest, pack) for pack in found)
+                done.add(digest)
+            if not again:
+                break
+    finally:
+        pool.shutdown(cancel_futures=True)
     return packs

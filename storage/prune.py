@@ -223,6 +223,7 @@ class _Prune:
                 standing=standing.get(digest, Standing.SOUND),
                 stored=None if row is None else int(stored[row]),
                 needed=0 if row is None else int(needed[row]),
+                interim=digest in view.index.interim_packs,
             )
 
     def _is_due(self, entry: TrashEntry, now: float) -> bool:

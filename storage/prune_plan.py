@@ -36,6 +36,8 @@ class PackFacts:
     """Bytes of all its chunks, or None if no index names it: its take still runs, or has died."""
     needed: int
     """Bytes of the chunks that snapshots need and that no better pack has."""
+    interim: bool = False
+    """An interim index names it: its take still runs, or has died."""
 
 
 @dataclass(frozen=True)
@@ -69,6 +71,7 @@ def plan_prune(packs: Iterable[PackFacts], limits: PruneLimits) -> PrunePlan:
     """Decide for each pack; those in no list stay as they are."""
     plan = PrunePlan()
     for pack in packs:
+        unfinished = pack.stored is None or pack.interim
         if pack.standing is not Standing.SOUND:
             if pack.needed:
                 plan.copy.append(pack)
@@ -76,7 +79,7 @@ def plan_prune(packs: Iterable[PackFacts], limits: PruneLimits) -> PrunePlan:
                 plan.delete.append(pack)
             else:
                 plan.waiting.append(pack)
-        elif pack.age < (limits.grace if pack.stored is None else min(limits.settled, limits.grace)):
+        elif pack.age < (limits.grace if unfinished else min(limits.settled, limits.grace)):
             plan.fresh_bytes += 0 if pack.stored is None else pack.stored - pack.needed
         elif not pack.needed:
             (plan.delete if limits.at_once else plan.condemn).append(pack)

@@ -3,11 +3,11 @@
     caller's thread   read a unit, cut it                       (buffers from a pool)
     worker threads    hash, ask the broker, compress what is ours
                       append to the lane's pack, in stream order
-    uploader threads  hash and store full packs
+    uploader threads  hash and store full packs, and now and then an interim index
     finish            index, then manifest
 
 What is written becomes a snapshot only when a commit names the manifest: whatever is left
-behind by a failure is unreferenced.
+behind by a failure is unreferenced, and the next take uses what is indexed of it.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from cw_snapshot.storage.codec import Compressor
 from cw_snapshot.storage.compression import Compression
 from cw_snapshot.storage.cuts import ChunkerParams
 from cw_snapshot.storage.errors import MemoryBudgetError, StoppedError
-from cw_snapshot.storage.index import IndexedPack, encode_index
 from cw_snapshot.storage.interfaces import ChunkBroker, Claim, PageSource
+from cw_snapshot.storage.interim import IndexWriter
 from cw_snapshot.storage.lanes import LanePacks
 from cw_snapshot.storage.manifest import (
     Manifest,
@@ -163,6 +163,7 @@ class TreeWriter:
         pack_size = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
 
         self._buffers: Pool[Buffer] = Pool(monitor, lambda: page_buffer(batch_size), counts.batches)
+        self._indexes = IndexWriter(self._backend, repository.sealer, least=2 * sizes.pack_target)
         self._lanes = LanePacks(
             monitor,
             self._backend,
@@ -171,6 +172,7 @@ class TreeWriter:
             target=sizes.pack_target,
             max_entries=sizes.pack_entries,
             uploaders=sizes.uploaders,
+            on_stored=self._indexes.stored,
             worker_init=worker_init,
         )
         self._batches: Channel[_Batch] = Channel(monitor)
@@ -239,7 +241,7 @@ class TreeWriter:
                 self._batches.close()
                 self._crew.join()
                 self._monitor.check()
-                index = self._write_index(self._lanes.finish())
+                index = self._indexes.finish(self._lanes.finish())
                 return self._write_manifest(metadata, index)
         finally:
             self.close()
@@ -344,14 +346,6 @@ class TreeWriter:
                 self._progress(self._stats)
 
     # --- the end ----------------------------------------------------------------------------
-
-    def _write_index(self, packs: list[IndexedPack]) -> str | None:
-        if not packs:
-            return None
-        data = encode_index(packs, self._repository.sealer)
-        digest = layout.content_digest(data)
-        self._backend.put(layout.index_name(digest), data)
-        return digest
 
     def _write_manifest(self, metadata: Mapping[str, Any], index: str | None) -> ManifestRef:
         ids = [stream.all_ids() for stream in self._streams]

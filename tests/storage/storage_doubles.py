@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -15,7 +17,7 @@ from cw_snapshot.storage.broker import LocalBroker
 from cw_snapshot.storage.chunkids import ids_from_list
 from cw_snapshot.storage.commit import Commit, NodeManifest
 from cw_snapshot.storage.cuts import ChunkerParams
-from cw_snapshot.storage.errors import ObjectMissingError, ObjectTooShortError
+from cw_snapshot.storage.errors import ObjectMissingError, ObjectTooShortError, StoreFullError
 from cw_snapshot.storage.index import IndexedPack
 from cw_snapshot.storage.interfaces import PageSource, Piece
 from cw_snapshot.storage.manifest import EXTENT, Extents, ManifestRef
@@ -314,6 +316,21 @@ def take(repository: Repository, streams: Mapping[str, Pieces], job: str = "job"
         indexes=[ref.index] if ref.index else [],
         **fields,
     )
+
+
+def interrupted_take(repository: Repository, data: bytes, *, after: int = 2, **sizes: int) -> None:
+    """A take that can write nothing more once it has stored `after` packs and begins the next."""
+    packs = 0
+
+    def fail(verb: str, name: str) -> None:
+        nonlocal packs
+        packs += verb == "put" and name.startswith("packs/")
+        if packs > after:
+            raise StoreFullError(store="memory", what="as ordered")
+
+    failing = over(repository, FaultyBackend(repository.backend, before=fail))
+    with suppress(StoreFullError):
+        store(failing, {"mem": [(0, data)]}, sizes=replace(SMALL_SIZES, uploaders=1, **sizes))
 
 
 def pour(repository: Repository, ref: ManifestRef, threads: int = 2) -> dict[str, PageRecorder]:

@@ -151,7 +151,9 @@ def test_dead_after_any_write(repository: Repository, other: MemoryBackend, last
         survived = True
     except Dead:
         survived = False
-    assert survived == (last >= 9), "three packs, index, manifest, three of the probe, commit"
+    assert survived == (last >= 11), (
+        "three packs, interim index and its deletion, index, manifest, three of the probe, commit"
+    )
     assert target.list_snapshots() == ([commit.ref] if survived else [])
     if not survived:
         copier(repository, target).copy(commit)

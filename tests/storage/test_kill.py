@@ -94,7 +94,7 @@ class Dead(BaseException):
     """The process is gone: nothing it would do afterwards happens."""
 
 
-@pytest.mark.parametrize("last", range(12))
+@pytest.mark.parametrize("last", range(14))
 def test_dead_after_any_write(repository: Repository, backend: MemoryBackend, last: int) -> None:
     """After each of a take's writes, without luck: what is listed is whole, and the next take works."""
     stream = {"mem": [(0, random_pages(200, 1))]}
@@ -112,7 +112,9 @@ def test_dead_after_any_write(repository: Repository, backend: MemoryBackend, la
         made = [take(over(repository, FaultyBackend(backend, before=die)), stream)]
     except Dead:
         made = []
-    assert bool(made) == (last >= 10), "four packs, index, manifest, three of the probe, commit"
+    assert bool(made) == (last >= 12), (
+        "four packs, interim index and its deletion, index, manifest, three of the probe, commit"
+    )
     assert repository.list_snapshots() == sorted(commit.ref for commit in [first, *made])
     again = take(Repository.open(backend), stream)
     for commit in (first, *made, again):

@@ -21,6 +21,7 @@ from storage_doubles import (
     Clock,
     FaultyBackend,
     MemoryBackend,
+    interrupted_take,
     manifest_of,
     over,
     pages_of,
@@ -132,6 +133,7 @@ def test_takes_deletions_and_two_prunes_at_once(tmp_path: Path, monkeypatch: pyt
 
 TINY = {"a": random_pages(6, 1), "ab": random_pages(6, 1) + random_pages(9, 2)}
 STEPS = ["snapshot a", "snapshot ab", "take a", "commit", "rm", "day", "prune", "prune, and meanwhile"]
+STEPS += ["interrupted ab"]
 
 
 class World:
@@ -157,6 +159,8 @@ class World:
 
     def act(self, step: str) -> None:
         what, _, which = step.partition(" ")
+        if what == "interrupted":
+            interrupted_take(self.repository, TINY[which], pack_target=4096)
         if what in ("take", "snapshot"):
             index = self.repository.load_index()
             ref = store(self.repository, {"mem": [(0, TINY[which])]}, broker=LocalBroker(index), threads=1)
@@ -196,6 +200,8 @@ class World:
 # A take that begins when what it needs is condemned; one that began before, and ends too late.
 @example(["snapshot a", "rm", "day", "prune", "day", "take a", "prune", "commit"])
 @example(["snapshot a", "day", "take a", "rm", "prune", "day", "prune", "commit"])
+@example(["interrupted ab", "day", "take a", "prune", "commit", "day", "prune", "day", "prune"])
+@example(["interrupted ab", "day", "take a", "prune", "day", "prune", "commit"])
 @settings(max_examples=60)
 @given(st.lists(st.sampled_from(STEPS), min_size=20, max_size=40))
 def test_any_order(steps: list[str]) -> None:

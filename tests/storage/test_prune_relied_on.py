@@ -37,7 +37,7 @@ pytestmark = pytest.mark.usefixtures("clock")
 
 
 def test_a_running_take_keeps_its_packs(repository: Repository, backend: MemoryBackend, clock: Clock) -> None:
-    """Its packs are in no index and in no snapshot yet, for hours."""
+    """Its packs are in no final index and in no snapshot yet, for hours."""
     stream = [(0, random_pages(200, 1))]
     index = repository.load_index()
     with TreeWriter(repository, LocalBroker(index), threads=1, memory=MEMORY, sizes=SMALL_SIZES) as writer:

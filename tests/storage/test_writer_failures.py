@@ -78,7 +78,8 @@ def test_a_source_that_fails(repository: Repository, backend: MemoryBackend, kin
         assert stopped.value.__cause__ is error.value
     tree.close()
     assert backend.names("manifests/") == []
-    assert backend.names("index/") == []
+    index = repository.load_index()
+    assert set(index.packs) == index.interim_packs
     assert repository.list_snapshots() == []
 
 
@@ -133,6 +134,8 @@ def test_a_store_that_fails_at_any_put(
     lock, count = threading.Lock(), [0]
 
     def fail(verb: str, name: str) -> None:
+        if verb != "put":
+            return
         with lock:
             count[0] += 1
             if count[0] == which + 1:
@@ -141,7 +144,6 @@ def test_a_store_that_fails_at_any_put(
     faulty = FaultyBackend(backend, after=fail) if after else FaultyBackend(backend, before=fail)
     before = set(threading.enumerate())
     with pytest.raises(StoreFullError) as error:
-        # With the index given, only puts reach the hook.
         store(over(repository, faulty), STREAMS, broker=LocalBroker(ChunkIndex([])))
     assert error.value.exit_code == ExitCode.UNREACHABLE
     assert set(threading.enumerate()) <= before, "all threads have ended when the error comes out"
