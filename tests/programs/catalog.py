@@ -1,0 +1,70 @@
+"""The programs under test, and how each is taken."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Program:
+    """One test, and one row of docs/programs.md."""
+
+    name: str
+    job: str
+    """A script in jobs/ and its argument."""
+    version: str
+    """A command that prints the version."""
+    doing: str
+    stop: bool = False
+    """Taken with --stop. Otherwise the job runs on after the take and is then killed."""
+    restore: tuple[str, ...] = ()
+    """Options of the restore."""
+    user: str | None = None
+    steps: int = 50
+    """To wait for after the restore."""
+    take_refused: str = ""
+    """For a documented limit: words of the take's refusal."""
+    restore_refused: str = ""
+    """For a documented limit that the take warns of: words of the restore's refusal."""
+
+    @property
+    def how(self) -> str:
+        take = "`take --stop`" if self.stop else "`take`"
+        return f"{take}, `restore {' '.join(self.restore)}`" if self.restore else take
+
+
+def _package(name: str) -> str:
+    return f"""python -c 'from importlib.metadata import version; print(version("{name}"))'"""
+
+
+_WANDB = ("wandb", "trainings.py with_wandb", _package("wandb"), "logging a torch training, offline")
+_MLFLOW = ("MLflow", "trainings.py with_mlflow", _package("mlflow"), "logging a torch training to SQLite")
+_SKLEARN = ("scikit-learn", "batch.py scikit_learn", _package("scikit-learn"), "cross-validating, `n_jobs=2`")
+
+PROGRAMS = (
+    Program(*_WANDB, stop=True),
+    Program(*_WANDB, restore=("--files", "rewind")),
+    Program("wandb with media", "trainings.py with_wandb_media", _package("wandb"),
+            "the same, and logging a table after the restore", stop=True),
+    Program(*_MLFLOW, stop=True),
+    Program(*_MLFLOW, restore_refused="belongs to a database"),
+    Program("torch DataLoader", "trainings.py data_loader", _package("torch"),
+            "feeding a training from 2 forkserver workers, new ones each epoch", steps=110),
+    Program(*_SKLEARN),
+    Program("multiprocessing", "batch.py manager", "python -V",
+            "a Pool that replaces its workers, updating a Manager's dict under a lock"),
+    Program("uvicorn", "servers.py uvicorn", _package("uvicorn"), "serving HTTP with 2 workers"),
+    Program("OpenJDK", "servers.py java", "java --version", "serving HTTP from a thread pool"),
+    Program("Go", "servers.py go", "go version", "serving HTTP with net/http"),
+    Program("Node.js", "servers.py node", "node --version", "serving HTTP with a worker thread and timers"),
+    Program("nginx", "servers.py nginx", "nginx -v", "serving files; master as root, 2 workers as nobody"),
+    Program("memcached", "servers.py memcached", "memcached -V", "incrementing a counter, as nobody"),
+    Program("Redis", "servers.py redis", "redis-server --version",
+            "incrementing a counter, with an append-only file", stop=True),
+    Program("PostgreSQL", "servers.py postgresql", "postgres -V",
+            "inserting in an open transaction while other sessions read", stop=True, user="nobody"),
+    Program("SQLite", "batch.py sqlite", "python -c 'import sqlite3; print(sqlite3.sqlite_version)'",
+            "inserting in transactions, in WAL mode", stop=True),
+    Program("tmux -D", "batch.py tmux_foreground", "tmux -V", "passing keystrokes to a detached shell"),
+    Program("tmux", "batch.py tmux", "tmux -V", "the same, as a daemon", take_refused="has left its tree"),
+)  # fmt: skip
