@@ -7,6 +7,7 @@ import os
 import struct
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,8 @@ from cw_snapshot.snapshot.place_evidence import Place
 from cw_snapshot.snapshot.tree import Member, Tree
 
 SCHEMA = "cw-snapshot/tree/1"
+BEGAN = "CW_JOB_BEGAN"
+"""In the environment of a restored job's cw-init: :attr:`RootFacts.began`, which /proc no longer shows."""
 
 _TCP_STATES = {1: "established", 7: "closed", 10: "listening"}
 """include/net/tcp_states.h."""
@@ -68,7 +71,9 @@ class RootFacts:
     stdio: dict[str, str]
     """Link texts of its descriptors 0, 1 and 2."""
     began: float
-    """Seconds since 1970, by the clock of now."""
+    """When the job's first incarnation did, in seconds since 1970."""
+    uid: int
+    tmpdir: str
 
 
 def root_facts(root: Member) -> RootFacts:
@@ -76,7 +81,15 @@ def root_facts(root: Member) -> RootFacts:
     stat = procfs.read_stat(root.pid)
     since_boot = stat.starttime / os.sysconf("SC_CLK_TCK")
     began = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + since_boot
-    return RootFacts(stat.session != root.pid, stdio, began)
+    with suppress(ValueError):
+        began = min(began, int(_variable(stat.ppid, BEGAN)))
+    uid = int(procfs.status(root.pid)["Uid"].split()[0])
+    return RootFacts(stat.session != root.pid, stdio, began, uid, _variable(root.pid, "TMPDIR") or "/tmp")
+
+
+def _variable(pid: int, name: str) -> str:
+    pairs = (word.partition("=") for word in words(procfs.PROC / str(pid) / "environ"))
+    return next((value for key, _, value in pairs if key == name), "")
 
 
 def metadata(
@@ -106,6 +119,7 @@ def metadata(
         "schema": SCHEMA,
         "platform": platform_facts.facts(criu),
         "root": tree.root.ns_pid,
+        "began": max(0, int(root.began)),
         "shell_job": root.shell_job,
         "stopped_before": [m.ns_pid for m in tree.members if m.pid in tree.stopped_before],
         "processes": [

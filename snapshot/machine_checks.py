@@ -48,7 +48,7 @@ CAPABILITIES = {
     "sys_admin": (21, "namespaces can't be made; nothing can be started or restored"),
     "sys_resource": (
         24,
-        "a job that runs as several users can't be dumped; jobs of one other user are dumped as that user",
+        "a restore can't raise a job's hard limits above ours; another user's job is dumped as that user",
     ),
     "sys_time": (platform_facts.CAP_SYS_TIME, "nothing can be restored, because a job's clocks can't be set"),
     "mknod": (27, "deleted device nodes can't be restored"),

@@ -6,8 +6,6 @@ import time
 from dataclasses import dataclass
 from datetime import timedelta
 
-from cw_snapshot.snapshot.findings import Finding, Severity
-
 UNLOCK = timedelta(seconds=30)
 """For calls to the GPUs to go on when their memory is back."""
 
@@ -69,16 +67,3 @@ class PauseTimes:
     def to_json(self) -> dict[str, float]:
         names = ("stopped", "frozen", "dumped", "read", "shadowed", "went")
         return {name: round(getattr(self, name), 6) for name in names}
-
-
-def about_length(pause_seconds: float, allowed: timedelta | None) -> list[Finding]:
-    """What is to be said of a pause that has succeeded and was too long all the same.
-
-    :param allowed: None: any length was.
-    """
-    if allowed is None or pause_seconds <= allowed.total_seconds():
-        return []
-    what = "the job stood still for longer than --max-pause allows; its snapshot is good"
-    evidence = f"{pause_seconds:.2f} s, allowed {allowed.total_seconds():g} s"
-    fix = "see whether this machine was suspended or overloaded; peers of the job may have given up on it"
-    return [Finding("pause-exceeded", Severity.WARNING, what, evidence, fix)]

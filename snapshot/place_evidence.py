@@ -20,7 +20,7 @@ from typing import Any
 
 from cw_snapshot.snapshot import images
 from cw_snapshot.snapshot.file_records import KERNEL_S_OWN, FileRecord, absolute, is_volatile, under
-from cw_snapshot.snapshot.trusted_paths import look
+from cw_snapshot.snapshot.trusted_paths import hold, look
 
 _ESTABLISHED = 1
 """include/net/tcp_states.h; such a socket has the name of the one that it was accepted from."""
@@ -29,6 +29,7 @@ _EXTERNAL = 1
 """USK_EXTERN (criu/sk-unix.c): of a process outside the job."""
 
 _PRIVATE = 0o700
+_MOST_TEMPORARY = 64
 _COUNTED = 1000
 """Entries of a folder, after which nobody counts on."""
 
@@ -42,7 +43,7 @@ class Need(StrEnum):
     SOCKET = "socket"
     """A unix socket is bound there. criu makes it, and removes an old one (criu/sk-unix.c, unlink_sk)."""
     ABOVE = "above"
-    """A folder in which one of the others is."""
+    """A folder in which one of the others is, or a temporary one that the job may only remember."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +99,22 @@ def _bound(usk: Any) -> str:
     if not name or usk.name[:1] == b"\0" or usk.deleted or accepted or usk.uflags & _EXTERNAL:
         return ""
     return os.path.normpath(PurePosixPath("/", usk.name_dir, name))
+
+
+def temporary(tmpdir: str, root: Path, began: float, uid: int) -> list[Place]:
+    """Folders that the job has probably made with mkdtemp or `mktemp -d`, the oldest first.
+
+    A program may hold nothing open in one and still count on it, as wandb does. Nothing proves who made a
+    folder, but such names are random: making a stranger's again, empty, disturbs nobody.
+    """
+    top, found = os.path.normpath(tmpdir), []
+    with suppress(OSError), hold(top, root) as folder:
+        for path in folder.path.glob("tmp*") if is_volatile(f"{top}/") else ():
+            with suppress(OSError):
+                seen, born = path.lstat(), _born(path) or 0
+                if (seen.st_mode, seen.st_uid) == (stat.S_IFDIR | _PRIVATE, uid) and born >= began:
+                    found.append((born, f"{top}/{path.name}"))
+    return [Place(path, Need.ABOVE, _PRIVATE, uid, made=True) for _, path in sorted(found)[:_MOST_TEMPORARY]]
 
 
 def read(places: Iterable[Place], root: Path, began: float, files: Sequence[FileRecord]) -> list[Place]:

@@ -15,8 +15,16 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from cw_snapshot.snapshot import describe, file_evidence, place_evidence, place_restore, procfs
+from cw_snapshot.snapshot import (
+    describe,
+    file_evidence,
+    place_evidence,
+    place_restore,
+    platform_facts,
+    procfs,
+)
 from cw_snapshot.snapshot.carried_files import tmpfs_devices
+from cw_snapshot.snapshot.criu_binary import Criu
 from cw_snapshot.snapshot.file_kinds import Kind, kind_of
 from cw_snapshot.snapshot.file_records import KERNEL_S_OWN, FileRecord, is_volatile, leading
 from cw_snapshot.snapshot.file_rules import Act, FileNow, FilePolicy, decide
@@ -106,6 +114,12 @@ def _about_file(
         yield "written-in-place", f"{record.path}, {record.size} bytes"
 
 
+def about_machine(criu: Criu) -> list[Finding]:
+    """Why this command could not restore its own snapshot. Warnings: another node may be able to."""
+    found = platform_facts.differences(platform_facts.facts(criu), criu)
+    return [replace(finding, severity=Severity.WARNING) for finding in found]
+
+
 def foreseen(tree: Tree, *, goes_on: bool) -> list[Finding]:
     """The :func:`findings` that a take would have, as far as /proc shows them. Nothing is stopped."""
     files, places = list[FileRecord](), list[Place]()
@@ -118,6 +132,7 @@ def foreseen(tree: Tree, *, goes_on: bool) -> list[Finding]:
                 places.append(Place(os.readlink(folder), Need.FOLDER))
     files = _as_carried(files, file_evidence.carried_at_stop(files, tmpfs_devices(os.getpid())))
     files = _as_carried(files, file_evidence.carried_later(files))
+    places = [*place_evidence.temporary(facts.tmpdir, root, facts.began, facts.uid), *places]
     places = place_evidence.read(places, root, facts.began, files)
     found = findings(files, places, root, outputs_of(facts.stdio), goes_on=goes_on)
     return [f for f in found if f.code != NOT_RESTORABLE]  # a running job moves under our eyes

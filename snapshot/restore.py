@@ -42,6 +42,7 @@ from cw_snapshot.snapshot import (
 from cw_snapshot.snapshot.addresses import AddressMap, rewrite
 from cw_snapshot.snapshot.criu_binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.criu_session import CriuSession, RestoringCriuDiedError
+from cw_snapshot.snapshot.describe import BEGAN
 from cw_snapshot.snapshot.dump_options import NO_BREAKPOINTS, restore_options
 from cw_snapshot.snapshot.file_io import FileSink
 from cw_snapshot.snapshot.file_records import FileRecord
@@ -199,7 +200,7 @@ class NodeRestore:
         place_restore.make(self._places, self._place_decisions, self.notes)
         edits = apply(self._decisions, pour=pour, redirect_to=redirect_to, tag=tag, notes=self.notes)
         edit_images(self._images, edits)
-        mended_images.before_restore(self._images)
+        self.notes += mended_images.before_restore(self._images)
         place_restore.forget_modes(self._images)
         forget_death_signal(self._images)
         come_back_stopped(self._images)
@@ -224,7 +225,7 @@ class NodeRestore:
         try:
             self.launched = launch_restorer(
                 self._criu.command("swrk", str(theirs.fileno())),
-                environment={**_ENVIRONMENT, **NO_BREAKPOINTS},
+                environment={**_ENVIRONMENT, **NO_BREAKPOINTS, BEGAN: str(self._metadata.get("began", ""))},
                 pass_fds=[theirs.fileno(), images_fd],
                 log=self._output,
                 status=self._status,

@@ -30,9 +30,9 @@ from cw_snapshot.snapshot import (
     describe,
     images,
     mended_images,
-    phases,
     preflight,
     procfs,
+    restorability,
     room,
     skeleton,
     vm_flags,
@@ -50,7 +50,7 @@ from cw_snapshot.snapshot.memory_watch import MemoryWatch
 from cw_snapshot.snapshot.phases import Limits, PauseTimes
 from cw_snapshot.snapshot.predict import JobFacts
 from cw_snapshot.snapshot.shadow_pages import ShadowPages, Stream
-from cw_snapshot.snapshot.take_errors import ShadowMakerFailedError
+from cw_snapshot.snapshot.take_errors import PauseExceededError, ShadowMakerFailedError
 from cw_snapshot.snapshot.taken_files import TakenFiles
 from cw_snapshot.snapshot.task_memory import TaskMemory
 from cw_snapshot.snapshot.tree import Tree
@@ -106,6 +106,7 @@ class NodeTake:
         self._guard: Guard | None = None
         self._watch: MemoryWatch | None = None
         self._to_repair = False
+        self._stood_still = timedelta()
         self._go_on: frozenset[int] = frozenset()
         """Pids that go on by themselves."""
         self.times = PauseTimes()
@@ -300,13 +301,17 @@ class NodeTake:
         trees.go(self.tree.members, self.tree.stopped_before | self._go_on)
         self.times.mark("went")
         guard.went()
-        self.notes += phases.about_length(self.times.went, self._limits.pause)
+        self._stood_still = timedelta(seconds=self.times.went)
 
     # -- after the pause ----------------------------------------------------------------
 
     def streams(self) -> list[Stream]:
         """Everything the repository has to store. Sources of memory are valid until :meth:`end`."""
         assert self._journal is not None and self._watch is not None and self._root_facts is not None
+        if (allowed := self._limits.pause) is not None and self._stood_still > allowed:
+            raise PauseExceededError(
+                seconds=self._stood_still.total_seconds(), allowed=allowed.total_seconds()
+            )
         made = {e.pid: e.shadow for e in self._journal.entries() if e.state is State.SHADOWED}
         self._pages = ShadowPages(self._space, made, self._limits.open, self._watch)
         written = {v.file_id for m in self._memory.values() for v in m.mappings if v.writes_to_file}
@@ -328,7 +333,7 @@ class NodeTake:
     def metadata(self) -> dict[str, Any]:
         """The manifest's metadata; digests what could wait for the job to go on."""
         assert self._root_facts is not None and self._pages is not None
-        self.notes += self._files.complete(self._root_facts)
+        self.notes += self._files.complete(self._root_facts) + restorability.about_machine(self._criu)
         return describe.metadata(
             self._images,
             self.tree,

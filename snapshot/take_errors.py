@@ -21,3 +21,13 @@ class ShadowMakerFailedError(CwError):
     """
 
     exit_code = ExitCode.ABORTED
+
+
+class PauseExceededError(CwError):
+    """The job stood still for {seconds:.2f} s, longer than the {allowed:g} s of --max-pause.
+
+    Fix: check whether this machine was suspended or overloaded, and whether the job's peers gave up on it;
+    then take again.
+    """
+
+    exit_code = ExitCode.LOST

@@ -37,7 +37,8 @@ class TakenFiles:
         """Right after the pause: the bytes to store, by stream name; see :func:`file_evidence.soon_after`."""
         quiet = job.began if self._goes_on else math.inf
         self._evidence = file_evidence.soon_after(self._evidence, self._root, written, quiet_before=quiet)
-        needed = place_evidence.imaged(images)
+        needed = place_evidence.temporary(job.tmpdir, self._root, job.began, job.uid)
+        needed += place_evidence.imaged(images)
         self.places = place_evidence.read(needed, self._root, job.began, self._evidence.records)
         return self._evidence.carried
 

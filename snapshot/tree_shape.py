@@ -72,6 +72,7 @@ _TREE: Shape = {
     "schema": lambda found: found == SCHEMA,
     "platform": {"machine": _text, "kernel": _text, "criu": _version, "instructions": [_text], "*": _text},
     "root": _number,
+    "began?": _number,
     "shell_job": _flag,
     "stopped_before": [_number],
     "processes": [

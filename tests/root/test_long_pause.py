@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from cw_snapshot.coordinator.take_errors import SnapshotLostError
 from cw_snapshot.snapshot.take import NodeTake
 from tests.engine import Engine
 from tests.take_here import take_here
@@ -20,6 +21,8 @@ def test_a_take_says_that_the_machine_stood_still(engine: Engine, monkeypatch: p
 
     monkeypatch.setattr(NodeTake, "go", an_hour_later)
     engine.counter()
-    report = take_here(engine, "counter")
-    assert "pause-exceeded" in [finding.code for finding in report.findings]
-    assert engine.snapshots() == [report.snapshot]
+    with pytest.raises(SnapshotLostError, match="stood still for 360"):
+        take_here(engine, "counter")
+    assert engine.snapshots() == []
+    engine.wait_lines("counter", 3)
+    engine.assert_clean()

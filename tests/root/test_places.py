@@ -62,7 +62,7 @@ def test_what_the_job_has_made_is_made_again(engine: Engine, top: Path) -> None:
     engine.take("home", "--stop")
     shutil.rmtree(home)
     told = engine.ok("restore", "latest:home", "--plan", "--json").json["files"]
-    assert {file["path"] for file in told if file["act"] == "create"} == {
+    assert {file["path"] for file in told if file["act"] == "create" and str(top) in file["path"]} == {
         str(home / name) for name in (".", "work", "sockets", "fifo")
     }
     assert not home.exists()
@@ -102,6 +102,17 @@ def test_a_folder_of_others_is_not_made_up(engine: Engine, top: Path) -> None:
         f"{folder}: the directory does not exist, and 1 file(s) that it had are not in the snapshot"
     ]
     assert not folder.exists()
+
+
+def test_a_temporary_folder_that_the_job_only_remembers(engine: Engine, top: Path) -> None:
+    code = "import tempfile, time; print(tempfile.mkdtemp(), flush=True); time.sleep(600)"
+    engine.job("job", ["env", f"TMPDIR={top}", sys.executable, "-c", code])
+    folder = Path(eventually("it is there", lambda: engine.log("job"))[0])
+    for _ in range(2):  # the second time the folder is older than the processes
+        engine.take("job", "--stop")
+        folder.rmdir()
+        engine.restore("latest:job")
+        assert stat.S_IMODE(folder.stat().st_mode) == 0o700
 
 
 def test_a_manager_of_multiprocessing(engine: Engine) -> None:

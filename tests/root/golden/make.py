@@ -15,7 +15,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from cw_snapshot.cli.main import run
-from cw_snapshot.snapshot import platform_facts
+from cw_snapshot.snapshot import containers, platform_facts
 from tests.engine import Engine
 
 GOLDEN = Path(__file__).parent
@@ -52,6 +52,7 @@ def main(name: str, *, encrypt: bool) -> int:
             patch.object(platform, "node", lambda: "golden"),
             # It uses none but those that every processor has.
             patch.object(platform_facts, "cpu_instructions", frozenset),
+            patch.object(containers, "inside", bool),
             patch.object(sys, "argv", ["cw-snapshot", "take", JOB, "--stop"]),
         ):
             code = run()
