@@ -29,6 +29,9 @@ for n in itertools.count(): print(f"{n}\\n", end="", flush=True); time.sleep(0.0
 COMMAND = Path(sys.prefix) / "bin" / "cw-snapshot"
 TRAIN = Path(__file__).parent.parent / "examples" / "train_ddp.py"
 WAIT_SECONDS = 90
+COUNTING_PINS = ("setpriv", "--bounding-set", "-ipc_lock")
+"""In front of a command: Linux 7.3 leaves io_uring's buffers out of VmPin for a process with CAP_IPC_LOCK.
+Without it RLIMIT_MEMLOCK holds, usually 8 MiB for all processes of a user."""
 
 
 @cache
@@ -131,6 +134,11 @@ class Engine:
 
     def plan(self, name: str, *options: str) -> Any:
         return self.ok("take", name, "--plan", "--json", *options).json
+
+    def findings(self, name: str) -> list[Any]:
+        """What `take --plan` finds, except that jobs of tests work in /tmp."""
+        found = self.run("take", name, "--plan", "--json").json["findings"]
+        return [finding for finding in found if finding["code"] != "volatile-files"]
 
     def restore(self, snapshot: str, *options: str) -> Any:
         return self.ok("restore", snapshot, "--json", *options).json

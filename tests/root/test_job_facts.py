@@ -15,7 +15,7 @@ from cw_snapshot.snapshot import job_facts, procfs, tree
 from cw_snapshot.snapshot.pagemap import Pagemap, supported_categories
 from cw_snapshot.snapshot.predict import JobFacts, Pace, Rates, predict
 from tests.build import compile_c
-from tests.engine import eventually
+from tests.engine import COUNTING_PINS, eventually
 
 pytestmark = pytest.mark.root
 
@@ -110,11 +110,11 @@ def test_counts(shape: Path, facts: Facts) -> None:
 
 def test_pinned_memory(built: dict[str, Path], facts: Facts) -> None:
     """A buffer registered with io_uring: the kernel copies it in every fork."""
-    found = facts(built["pinned"], 64)
-    assert abs(found.pinned_bytes - 64 * MIB) < NEAR
+    found = facts(*COUNTING_PINS, built["pinned"], 4)
+    assert 4 * MIB <= found.pinned_bytes < 5 * MIB
     prediction = predict(found, Pace(), Rates(1e8, "test"))
-    assert prediction.parts.pinned > 0.01
-    assert prediction.extra_memory_bytes >= 64 * MIB
+    assert prediction.parts.pinned > 0.0006
+    assert prediction.extra_memory_bytes >= 4 * MIB
     assert prediction.to_json()["pinned_bytes"] == found.pinned_bytes
 
 

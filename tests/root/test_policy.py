@@ -191,7 +191,7 @@ def test_a_drill_leaves_no_trace(engine: Engine) -> None:
     """The job goes on meanwhile; what its double writes is seen by nobody."""
     code = (
         "import itertools, time\n"
-        "state = open('state', 'w+')\n"
+        "state = open('state', 'w+'); state.truncate(2 << 20)  # too large to carry\n"
         "for n in itertools.count():\n"
         "    state.seek(0); state.write(str(n)); state.flush()\n"
         "    open(f'new-{n}', 'w').close()\n"
@@ -209,7 +209,7 @@ def test_a_drill_leaves_no_trace(engine: Engine) -> None:
     assert not list((engine.state / "drills").iterdir())
     assert consecutive(engine.log("counter"))
     engine.stop("counter")
-    assert int((place / "state").read_text()) >= int(engine.log("counter")[-1])
+    assert int((place / "state").read_text().rstrip("\0")) >= int(engine.log("counter")[-1])
     assert len(list(place.glob("new-*"))) - len(engine.log("counter")) in (0, 1)
     engine.assert_clean()
 

@@ -124,7 +124,7 @@ def test_a_tcp_connection_to_the_outside_is_told(engine: Engine) -> None:
         engine.job("client", [sys.executable, "-u", "-c", code + COUNT])
         accepted, _ = server.accept()
         with accepted:
-            (finding,) = engine.plan("client")["findings"]
+            (finding,) = engine.findings("client")
             assert (finding["code"], finding["severity"]) == ("tcp-outside", "warning")
             assert f"127.0.0.1:{port}" in finding["evidence"]
 
@@ -163,7 +163,7 @@ def test_a_process_that_lives_elsewhere(
         start = f"import subprocess, time; p = subprocess.Popen({child!r})\n"
         engine.job("elsewhere", [sys.executable, "-u", "-c", start + COUNT])
         engine.wait_lines("elsewhere", 20)
-        findings = engine.run("take", "elsewhere", "--plan", "--json").json["findings"]
+        findings = engine.findings("elsewhere")
         if not code:
             assert findings == []
             return

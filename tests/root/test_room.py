@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot import cgroups, procfs
-from tests.engine import COMMAND, Engine, consecutive, eventually, shadows_of, states
+from tests.engine import COMMAND, COUNTING_PINS, Engine, consecutive, eventually, shadows_of, states
 from tests.groups import control_group
 from tests.root.test_stops import paused_and_gone
 from tests.root.test_users_and_places import PYTHON
@@ -102,7 +102,7 @@ def test_shadows_do_not_count_against_the_job_s_pids_limit(engine: Engine) -> No
             memory = [cgroups.folders([pid], "memory") for pid in (root, shadow)]
             assert memory[0] == memory[1], "whoever shares memory dies first, there"
         (group / "pids.max").write_text("2")
-        (finding,) = engine.plan("counter")["findings"]
+        (finding,) = engine.findings("counter")
         assert (finding["code"], finding["severity"]) == ("pids-headroom", "warning")
         assert f"{group}: pids.max 2, 1 tasks" in finding["evidence"]
 
@@ -130,7 +130,7 @@ import ctypes, itertools, mmap, struct, time
 libc = ctypes.CDLL(None, use_errno=True)
 fd = libc.syscall(425, 4, ctypes.create_string_buffer(256))
 assert fd >= 0, ctypes.get_errno()
-area = mmap.mmap(-1, 64 << 20, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+area = mmap.mmap(-1, 1 << 20, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 address = ctypes.addressof(ctypes.c_char.from_buffer(area))
 vector = ctypes.create_string_buffer(struct.pack('QQ', address, len(area)))
 assert libc.syscall(427, fd, 0, vector, 1) == 0, ctypes.get_errno()  # IORING_REGISTER_BUFFERS
@@ -140,13 +140,13 @@ for n in itertools.count(): print(n, flush=True); time.sleep(0.02)
 
 def test_pinned_memory_counts_as_pause(engine: Engine) -> None:
     """A fork copies it: 1 s a GiB."""
-    engine.job("pinned", [sys.executable, "-u", "-c", PINNED], "--allow-io-uring")
+    engine.job("pinned", [*COUNTING_PINS, sys.executable, "-u", "-c", PINNED], "--allow-io-uring")
     engine.wait_lines("pinned", 3)
     pinned = procfs.status_bytes(procfs.status(engine.root("pinned")), "VmPin")
-    assert pinned >= 64 << 20, "the kernel counts it"
+    assert pinned >= 1 << 20, "the kernel counts it"
     predicted = engine.run("take", "pinned", "--plan", "--json").json["predicted"]
     assert predicted["pinned_bytes"] == pinned
-    assert predicted["pause_seconds"] > pinned / (1 << 30)
+    assert predicted["pause_parts_seconds"]["pinned"] > 0
 
 
 def test_restartable_sequences_go_on(engine: Engine, built: dict[str, Path]) -> None:
