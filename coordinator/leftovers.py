@@ -16,7 +16,7 @@ from functools import partial
 
 from cw_snapshot.snapshot import procfs
 from cw_snapshot.snapshot.guard import JobHarmedError, recover, roots_of
-from cw_snapshot.snapshot.shadows import find_shadows
+from cw_snapshot.snapshot.shadows import find_shadows, looks_like_shadow
 from cw_snapshot.snapshot.work_folder import abandoned_folders, folders_in_use
 
 _TIMEOUT_SECONDS = 10
@@ -71,21 +71,24 @@ def find_leftovers() -> list[Leftover]:
 
 
 def _abandoned(shadow: int) -> bool:
-    """A shadow in use is traced by its keeper. A process of a job may have the name of a shadow,
-    but every shadow has closed all its descriptors."""
+    """A shadow in use is traced by its keeper."""
     try:
         status = procfs.status(shadow)
         if status["State"][0] in "ZX" or status["TracerPid"] != "0":
             return False
-        return not procfs.descriptors(shadow)
+        return looks_like_shadow(shadow)
     except (procfs.ProcessGoneError, PermissionError):
         return False
 
 
 def _kill(pid: int) -> None:
-    if _abandoned(pid):
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
+    with suppress(ProcessLookupError):
+        process = os.pidfd_open(pid)  # the pid may be reused meanwhile
+        try:
+            if _abandoned(pid):
+                signal.pidfd_send_signal(process, signal.SIGKILL)
+        finally:
+            os.close(process)
 
 
 def _criu_tables() -> list[str]:

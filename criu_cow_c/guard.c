@@ -315,7 +315,7 @@ static int stand_guard(const char *folder, const char *log_path, struct cw_plan 
 {
 	mlockall(MCL_CURRENT | MCL_FUTURE);
 	umask(077); /* logs tell of the job's files and peers */
-	int log = open(log_path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
+	int log = open(log_path, O_WRONLY | O_CREAT | O_APPEND | O_NOFOLLOW | O_CLOEXEC, 0600);
 	int text = memfd_create("guard.log", MFD_CLOEXEC), told = fcntl(STDOUT_FILENO, F_DUPFD_CLOEXEC, 3);
 	if (log < 0 || text < 0 || told < 0)
 		return FAILED;

@@ -24,6 +24,7 @@
 #define _GNU_SOURCE
 #include "io_uring_filter.h"
 #include "others.h"
+#include "safe_open.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -124,7 +125,7 @@ static void open_status_dir(struct options *o, char *path)
 	}
 	o->status_name = slash + 1;
 	*slash = 0;
-	o->status_dir = open(*path ? path : "/", O_PATH | O_DIRECTORY | O_CLOEXEC);
+	o->status_dir = cw_open_linkless(*path ? path : "/", O_PATH | O_DIRECTORY | O_CLOEXEC);
 	if (o->status_dir < 0) {
 		fprintf(stderr, "cw-init: %s: %s\n", path, strerror(errno));
 		_exit(2);
@@ -200,22 +201,6 @@ static int reserve_pids(int last_pid)
 	return ok ? 0 : -1;
 }
 
-/* Open the file that is our stdin once more, by its name. It may have got another one since: that is
- * not what our caller could read. */
-static int open_input(const char *path)
-{
-	struct stat given, found;
-
-	int fd = open(path, O_RDONLY | O_NOFOLLOW | O_NONBLOCK);
-	if (fd < 0 || fstat(0, &given) || fstat(fd, &found) || fcntl(fd, F_SETFL, 0))
-		return -1;
-	if (given.st_dev != found.st_dev || given.st_ino != found.st_ino) {
-		errno = ESTALE;
-		return -1;
-	}
-	return fd;
-}
-
 /* stdin, stdout and stderr of the command, opened here because criu refuses descriptors
  * of another mount namespace ("Can't lookup mount"). O_APPEND: after a restore the log
  * goes on behind what was written since the snapshot. */
@@ -226,10 +211,10 @@ static int open_stdio(const struct options *o)
 
 	for (int fd = 0; fd < 3; fd++) {
 		int same = fd == 2 && !strcmp(path[1], path[2]);
-		int flags = fd ? O_WRONLY | O_CREAT | O_APPEND : O_RDONLY;
-		int got = same		    ? dup(1) :
-			  !fd && o->input ? open_input(o->input) :
-					    open(path[fd], flags, 0600);
+		int got = same	   ? dup(1) :
+			  fd	   ? cw_open_log(path[fd]) :
+			  o->input ? cw_open_again(0, o->input) :
+				     open(path[fd], O_RDONLY);
 		if (got < 0 || (got != fd && (dup2(got, fd) < 0 || close(got))))
 			return -1;
 		if (fd && o->set_user && !same && path[fd] != path[0] && fchown(fd, o->uid, o->gid))
@@ -320,7 +305,8 @@ static void write_status(const struct options *o, int status)
 	int n = snprintf(text, sizeof(text), "{\"exit_code\": %d, \"signal\": %d, \"ended\": %lld}\n", code, signo,
 			 (long long)time(NULL));
 	snprintf(temp, sizeof(temp), ".%.60s.tmp", o->status_name);
-	int fd = openat(o->status_dir, temp, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
+	unlinkat(o->status_dir, temp, 0);
+	int fd = openat(o->status_dir, temp, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
 	if (fd < 0)
 		return;
 	int ok = write(fd, text, (size_t)n) == n && !fsync(fd);

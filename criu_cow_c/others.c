@@ -1,6 +1,8 @@
 #define _GNU_SOURCE
 #include "others.h"
 
+#include "tasks.h"
+
 #include <dirent.h>
 #include <signal.h>
 #include <stdio.h>
@@ -9,9 +11,12 @@
 #include <sys/wait.h>
 #include <time.h>
 
-/* Whether a process is a shadow: nothing else has that name and no descriptor at all. Its state tells
- * nothing: it runs for a moment between the hands of the shadow maker and those of its keeper. A keeper
- * that never comes leaves it to the guard of its take. */
+/* A shadow stands still, except for a moment between the shadow maker and its keeper. Any process can look
+ * like one to outlive its job, so after this many looks that found one awake, only stopped ones are spared. */
+enum { LOOK_MS = 100, PATIENCE = 50 };
+
+/* Whether a process has a shadow's name and no descriptor at all. A keeper that never comes leaves it to the
+ * guard of its take. */
 static int is_shadow(int pid)
 {
 	char path[32], comm[20] = "";
@@ -34,8 +39,20 @@ static int is_shadow(int pid)
 	return !descriptors;
 }
 
+static int is_spared(int pid, int patient, int *awake)
+{
+	struct cw_stat stat;
+
+	if (!is_shadow(pid))
+		return 0;
+	if (cw_stat(pid, &stat) || stat.state == 'T' || stat.state == 't')
+		return 1;
+	*awake = 1;
+	return patient;
+}
+
 /* SIGKILL everybody in the namespace but shadows. Returns how many were killed. */
-static int kill_others(void)
+static int kill_others(int patient, int *awake)
 {
 	DIR *proc = opendir("/proc");
 	struct dirent *entry;
@@ -43,7 +60,7 @@ static int kill_others(void)
 
 	while (proc && (entry = readdir(proc))) {
 		int pid = atoi(entry->d_name);
-		if (pid > 1 && !is_shadow(pid) && !kill(pid, SIGKILL))
+		if (pid > 1 && !is_spared(pid, patient, awake) && !kill(pid, SIGKILL))
 			killed++;
 	}
 	if (proc)
@@ -51,15 +68,33 @@ static int kill_others(void)
 	return killed;
 }
 
+static int64_t now_ms(void)
+{
+	struct timespec now;
+
+	clock_gettime(CLOCK_MONOTONIC, &now);
+	return now.tv_sec * 1000 + now.tv_nsec / (1000 * 1000);
+}
+
 void cw_end_others(void)
 {
-	struct timespec pause = { .tv_nsec = 1000 * 1000 };
+	sigset_t child;
 
-	while (kill_others()) {
-		while (waitpid(-1, NULL, WNOHANG | __WALL) > 0)
+	sigemptyset(&child);
+	sigaddset(&child, SIGCHLD);
+	for (int64_t patience = PATIENCE, tick = now_ms() / LOOK_MS;;) {
+		int awake = 0, killed = kill_others(patience > 0, &awake);
+		struct timespec pause = { .tv_nsec = (killed ? 1 : LOOK_MS) * 1000 * 1000 };
+		pid_t reaped;
+
+		while ((reaped = waitpid(-1, NULL, WNOHANG | __WALL)) > 0)
 			;
-		nanosleep(&pause, NULL);
+		if (reaped < 0 && !killed)
+			return;
+		sigtimedwait(&child, NULL, &pause);
+		/* Ending children wake us early: at most one look in LOOK_MS counts. */
+		int64_t now = now_ms() / LOOK_MS;
+		patience -= awake && now != tick;
+		tick = now;
 	}
-	while (waitpid(-1, NULL, __WALL) > 0)
-		;
 }

@@ -131,7 +131,6 @@ static void copy_log(const char *folder, const char *name, const char *target_fo
 	char from[PATH_MAX], to[PATH_MAX], block[1 << 14];
 	ssize_t n;
 
-	/* criu may have run as the job's user, who then owns the folder: no link of his is followed. */
 	snprintf(from, sizeof(from), "%s/images/%s", folder, name);
 	int source = open(from, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC);
 	if (source < 0)

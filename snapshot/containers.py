@@ -27,7 +27,7 @@ NEEDS = "CAP_SYS_ADMIN, CAP_SYS_PTRACE, CAP_NET_ADMIN, CAP_SYS_TIME and no secco
 """What a container needs for cw-snapshot to work inside."""
 
 _CLONE_FS, _CLONE_NEWNS = 0x200, 0x20000
-_NS_GET_USERNS = 0xB701
+_NS_GET_USERNS, _NS_GET_OWNER_UID = 0xB701, 0xB704
 """ioctl_nsfs(2)."""
 _HOST_PIDS = 0xEFFFFFFC
 """Inode of the initial pid namespace (linux/proc_ns.h, PROC_PID_INIT_INO)."""
@@ -81,7 +81,7 @@ def root_identity() -> str:
 
 
 def refusal(pid: int, why: str) -> Finding:
-    """The finding about a job whose mount namespace we don't enter."""
+    """The finding about a job whose namespaces we don't enter."""
     return Finding(
         "container",
         Severity.REFUSAL,
@@ -91,15 +91,17 @@ def refusal(pid: int, why: str) -> Finding:
     )
 
 
-class MountNamespace:
-    """The mount namespace of a process, held open as long as this object lives: the namespace that was
+class Namespace:
+    """A namespace of a process, held open as long as this object lives: the namespace that was
     checked is the one that is entered, even if the process moves to another meanwhile.
 
+    :param kind: its name in /proc/PID/ns.
     :raises OSError: the process is gone, or we may not look at it.
     """
 
-    def __init__(self, pid: int) -> None:
-        self._fd = os.open(PROC / str(pid) / "ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
+    def __init__(self, pid: int, kind: str) -> None:
+        self.kind = kind
+        self._fd = os.open(PROC / str(pid) / "ns" / kind, os.O_RDONLY | os.O_CLOEXEC)
         weakref.finalize(self, os.close, self._fd)
 
     @property
@@ -107,9 +109,34 @@ class MountNamespace:
         """By which our children open it."""
         return PROC / str(os.getpid()) / "fd" / str(self._fd)
 
+    def has(self, pid: int) -> bool:
+        """Whether a process is in it now."""
+        return os.fstat(self._fd).st_ino == procfs.namespace(pid, self.kind)
+
     @property
     def is_ours(self) -> bool:
-        return os.fstat(self._fd).st_ino == procfs.namespace(os.getpid(), "mnt")
+        return self.has(os.getpid())
+
+
+class UserNamespace(Namespace):
+    """Whoever makes one is root in it, and can furnish namespaces of every other kind."""
+
+    def __init__(self, pid: int) -> None:
+        super().__init__(pid, "user")
+
+    def why_foreign(self) -> str | None:
+        """Why criu must not dump what lives there; None if it may."""
+        if self.is_ours:
+            return None
+        uid = int.from_bytes(fcntl.ioctl(self._fd, _NS_GET_OWNER_UID, bytes(4)), "little")
+        return f"it is in another user namespace, made by uid {uid}"
+
+
+class MountNamespace(Namespace):
+    """Decides which programs and libraries criu's paths lead to."""
+
+    def __init__(self, pid: int) -> None:
+        super().__init__(pid, "mnt")
 
     def why_foreign(self) -> str | None:
         """Why root must not run programs there; None if it may. What can't be checked is foreign."""

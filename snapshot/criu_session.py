@@ -257,6 +257,7 @@ def start_criu(
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
+            umask=0o077,
         )
     except BaseException:
         ours.close()

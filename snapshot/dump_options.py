@@ -56,7 +56,7 @@ def _common(images_fd: int, log: str, log_level: int) -> Any:
     )
 
 
-def dump_options(root: Member, images_fd: int, *, unprivileged: bool, log_level: int) -> Any:
+def dump_options(root: Member, images_fd: int, *, log_level: int) -> Any:
     """Options to dump the tree of `root`; it goes on afterwards."""
     options = _common(images_fd, "dump.log", max(log_level, _WARNINGS))
     options.pid = root.ns_pid
@@ -65,8 +65,6 @@ def dump_options(root: Member, images_fd: int, *, unprivileged: bool, log_level:
     stat = procfs.read_stat(root.pid)
     # A root that leads no session (a plain `python train.py &`) is dumped as part of a shell's job.
     options.shell_job = stat.session != root.pid
-    if unprivileged:
-        options.unprivileged = True
     return options
 
 

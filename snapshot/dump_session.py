@@ -51,8 +51,7 @@ def start_dump(
             log=folder / "dump.log",
         )
         started(session.pid)
-        unprivileged = way.as_user
-        session.request("DUMP", dump_options(root, images_fd, unprivileged=unprivileged, log_level=log_level))
+        session.request("DUMP", dump_options(root, images_fd, log_level=log_level))
         return session
     finally:
         os.close(images_fd)

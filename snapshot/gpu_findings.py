@@ -47,7 +47,7 @@ def findings(facts: Sequence[ProcessFacts], gpus: Sequence[Gpu]) -> list[Finding
         for gpu in gpus
         if gpu.mig
     ]
-    if using and (server := mps_server()):
+    if using and (server := mps_server(pids)):
         found.append(
             _refuse(
                 "gpu-mps",
@@ -163,11 +163,21 @@ def _about_watchdog(environment: Mapping[str, str], who: str, copied: int) -> It
         )
 
 
-def mps_server(processes: Path = procfs.PROC) -> int | None:
-    """Pid of a server of MPS, or of what starts one. Which processes are its clients can't be seen."""
+def mps_server(clients: Sequence[int], processes: Path = procfs.PROC) -> int | None:
+    """Pid of a server of MPS, or of what starts one. Which processes are its clients can't be seen.
+
+    :param clients: pids of the job. Anybody can take the name, so only root and the job's users count.
+    """
+
+    def user(process: Path) -> bytes | None:
+        with suppress(OSError, IndexError):
+            return (process / "status").read_bytes().partition(b"\nUid:")[2].split()[0]
+        return None
+
+    users = {b"0", *(user(processes / str(pid)) for pid in clients)} - {None}
     for path in processes.glob("[0-9]*/comm"):
         with suppress(OSError):
-            if path.read_text().startswith("nvidia-cuda-mps"):
+            if path.read_bytes().startswith(b"nvidia-cuda-mps") and user(path.parent) in users:
                 return int(path.parent.name)
     return None
 

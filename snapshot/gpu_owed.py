@@ -22,7 +22,8 @@ def _name(pid: int) -> str:
 
 def keep(pids: Iterable[int], wanted: Mapping[str, int]) -> None:
     """Note what these processes want together: bytes by GPU."""
-    FOLDER.mkdir(mode=0o700, parents=True, exist_ok=True)
+    FOLDER.parent.mkdir(mode=0o755, exist_ok=True)
+    FOLDER.mkdir(mode=0o700, exist_ok=True)
     for old in FOLDER.iterdir():
         with suppress(procfs.ProcessGoneError):
             if _name(int(old.name.partition(".")[0])) == old.name:

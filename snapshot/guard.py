@@ -84,6 +84,7 @@ class Guard:
     """
 
     def __init__(self, work: WorkFolder, kind: str, us: int, *, give_up: timedelta, log: Path) -> None:
+        (work.path / GUARD_FILE).touch(mode=0o600)
         self._file = (work.path / GUARD_FILE).open("a", buffering=1)
         self._process: subprocess.Popen[bytes] | None = None
         self._log = log

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot import procfs, trusted_paths
 from cw_snapshot.snapshot.native import program
 
 OFFERED_STDIO = 100
@@ -137,7 +137,7 @@ def launch_job(
     :param stdin: the file that is our own stdin: the job opens it, too. None: it reads nothing.
     :param until: pid of a process with whose end the job is killed.
     """
-    options = [f"--status={status}", f"--stdout={log}", *_until(until)]
+    options = [*_outputs(command[0], status, log), *_until(until)]
     if user is not None:
         options += [f"--uid={user.uid}", f"--gid={user.gid}", f"--groups={','.join(map(str, user.groups))}"]
     if allow_io_uring:
@@ -164,9 +164,24 @@ def launch_restorer(
     :param last_pid: pids up to here are left to the restored tasks.
     :param until: as in :func:`launch_job`.
     """
-    options = [f"--status={status}", f"--stdout={log}", f"--root={root}", f"--last-pid={last_pid}"]
+    options = [*_outputs("The job", status, log), f"--root={root}", f"--last-pid={last_pid}"]
     options += _until(until)
     return _start("restore", options, criu, env=dict(environment), cwd="/", pass_fds=list(pass_fds))
+
+
+def _outputs(command: str, status: Path, log: Path) -> list[str]:
+    """cw-init follows no symbolic link to what it writes, so the administrator's are resolved here."""
+    try:
+        return [f"--status={_resolved(status)}", f"--stdout={_resolved(log)}"]
+    except OSError as error:
+        raise LaunchFailedError(command=command, why=str(error)) from error
+
+
+def _resolved(path: Path) -> Path:
+    with suppress(FileNotFoundError), trusted_paths.hold(path.absolute()) as file:
+        return file.path.readlink()
+    with trusted_paths.hold(path.absolute().parent) as folder:
+        return folder.path.readlink() / path.name
 
 
 def _until(pid: int | None) -> list[str]:

@@ -213,9 +213,21 @@ def prepare(folder: Path, members: Iterable[Member]) -> None:
                 notes.write(_named(identity, name, written=one.written))
             elif not one.written:
                 number += 1
-                with suppress(FileNotFoundError):  # the process has ended
-                    ghosts.write_image(folder, number, one.path)
+                with suppress(FileNotFoundError):  # the process has ended, or closed it
+                    _copy(folder, number, one.path, identity)
                     notes.write(f"copied {device} {inode} {one.size} {one.mtime_ns} {number}\n")
+
+
+def _copy(folder: Path, number: int, file: Path, identity: Identity) -> None:
+    """Make a ghost of exactly this inode: the job's user can point `file` at what only root may read."""
+    fd = os.open(file, os.O_PATH | os.O_CLOEXEC)
+    try:
+        seen = os.fstat(fd)
+        if (seen.st_dev, seen.st_ino) != identity or not stat.S_ISREG(seen.st_mode):
+            raise FileNotFoundError(f"{file} has been replaced")
+        ghosts.write_image(folder, number, PROC / "self/fd" / str(fd))
+    finally:
+        os.close(fd)
 
 
 def _named(identity: Identity, name: str, *, written: bool) -> str:
@@ -270,7 +282,9 @@ def mend(folder: Path, root: Path) -> list[Finding]:
         deleted = absolute(file.reg.name)
         if _DELETED_ON_NFS.fullmatch(Path(deleted).name):
             if seen not in notes.copies:
-                notes.copies[seen] = _copy_now(folder, len(notes.copies), under(root, deleted))
+                notes.copies[seen] = _copy_now(
+                    folder, len(notes.copies), under(root, deleted), (seen[0], seen[1])
+                )
             remap.remap_type, remap.remap_id = _GHOST, notes.copies[seen]
         elif name := _name_of(notes, folder, root, deleted, (seen[0], seen[1])):
             file.reg.name = name
@@ -284,10 +298,10 @@ def mend(folder: Path, root: Path) -> list[Finding]:
     return []
 
 
-def _copy_now(folder: Path, copies: int, file: Path) -> int:
+def _copy_now(folder: Path, copies: int, file: Path, identity: Identity) -> int:
     number = _FIRST_COPY + copies + 1
     try:
-        ghosts.write_image(folder, number, file)
+        _copy(folder, number, file, identity)
     except OSError as error:  # root may be nobody there
         raise NamelessFileError(path=file, evidence=[str(error)]) from error
     return number

@@ -22,6 +22,7 @@ from cw_snapshot.snapshot.gpu_backend import AmdBackend, GpuBackend, Needs
 from cw_snapshot.snapshot.gpu_cuda import CudaBackend
 from cw_snapshot.snapshot.native import native_dir
 from cw_snapshot.snapshot.pagemap import supported_categories
+from cw_snapshot.snapshot.work_folder import why_unsafe
 
 _TIMEOUT_SECONDS = 30
 _TMPFS_LEAST = 256 << 20
@@ -46,10 +47,7 @@ CAPABILITIES = {
     "sys_chroot": (18, "a job's mount namespace can't be entered to take it"),
     "sys_ptrace": (19, "nothing can be dumped"),
     "sys_admin": (21, "namespaces can't be made; nothing can be started or restored"),
-    "sys_resource": (
-        24,
-        "a restore can't raise a job's hard limits above ours; another user's job is dumped as that user",
-    ),
+    "sys_resource": (24, "a restore can't raise a job's hard limits above ours"),
     "sys_time": (platform_facts.CAP_SYS_TIME, "nothing can be restored, because a job's clocks can't be set"),
     "mknod": (27, "deleted device nodes can't be restored"),
     "checkpoint_restore": (40, "pids can't be chosen at restore"),
@@ -194,11 +192,10 @@ def check_nftables() -> Finding:
 
 
 def check_programs() -> Iterable[Finding]:
-    for name in ("nsenter", "setpriv"):
-        if shutil.which(name) is None:
-            yield _fail(name, f"the program {name} is missing", fix="apt-get install util-linux")
-        else:
-            yield _ok(name, f"{name} is there")
+    if shutil.which("nsenter") is None:
+        yield _fail("nsenter", "the program nsenter is missing", fix="apt-get install util-linux")
+    else:
+        yield _ok("nsenter", "nsenter is there")
 
 
 def check_forced_writes() -> Finding:
@@ -242,7 +239,10 @@ def check_limits() -> Iterable[Finding]:
     else:
         yield _ok("overcommit", f"vm.overcommit_memory is {overcommit}")
     shm = shutil.disk_usage("/dev/shm")
-    if shm.free < _TMPFS_LEAST:
+    if why := why_unsafe():
+        fix = "chown root /dev/shm && chmod 1777 /dev/shm"
+        yield _fail("tmpfs", "other users could replace our work folders", why, fix)
+    elif shm.free < _TMPFS_LEAST:
         yield _warn(
             "tmpfs",
             "/dev/shm has little room for criu's images",

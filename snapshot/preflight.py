@@ -32,7 +32,8 @@ from cw_snapshot.snapshot.predict import JobFacts
 from cw_snapshot.snapshot.process_facts import ProcessFacts as ProcessFacts
 from cw_snapshot.snapshot.process_facts import gather as gather
 from cw_snapshot.snapshot.procfs import ProcessGoneError
-from cw_snapshot.snapshot.tree import SHADOW_COMM, Tree
+from cw_snapshot.snapshot.shadows import looks_like_shadow
+from cw_snapshot.snapshot.tree import Tree
 
 _PLAIN_DEVICES = {"null", "zero", "full", "random", "urandom", "kmsg", "tty", "ptmx"}
 """Character devices of /dev that criu dumps by path."""
@@ -277,21 +278,13 @@ def _about_orphans(tree: Tree) -> Iterator[Finding]:
     for pid in children:
         try:
             stat = procfs.read_stat(pid)
+            lost = pid != tree.root.pid and stat.state not in "ZX" and not looks_like_shadow(pid)
         except ProcessGoneError:
             continue
-        if pid != tree.root.pid and stat.comm != SHADOW_COMM and stat.state not in "ZX":
+        if lost:
             yield _refuse(
                 "orphan",
                 "a process of the job has left its tree and would be lost",
                 f"pid {pid} ({stat.comm})",
                 "let it end, or start it in the foreground",
             )
-
-
-CAP_SYS_RESOURCE = 24
-"""linux/capability.h."""
-
-
-def has_sys_resource() -> bool:
-    """Whether we may read the limits of other users' processes, as criu must (prlimit(2))."""
-    return bool(int(procfs.status(os.getpid())["CapEff"], 16) >> CAP_SYS_RESOURCE & 1)

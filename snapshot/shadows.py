@@ -97,6 +97,15 @@ class Shadows:
         self._listener.join()
 
 
+def looks_like_shadow(pid: int) -> bool:
+    """Any process can take the name, but a shadow has also closed all its descriptors. That is no proof:
+    a take reads only the shadows that its journal names.
+
+    :raises ProcessGoneError: it has ended.
+    """
+    return procfs.read_stat(pid).comm == SHADOW_COMM and not procfs.descriptors(pid)
+
+
 def find_shadows() -> list[int]:
     """Pids of all shadows on this machine, alive or zombie, whoever made them."""
     found = []

@@ -97,7 +97,8 @@ def _about_seccomp(tree: Tree) -> Iterator[Finding]:
 
 def _why_foreign(root: Member) -> str | None:
     try:
-        return containers.MountNamespace(root.pid).why_foreign()
+        users, mounts = containers.UserNamespace(root.pid), containers.MountNamespace(root.pid)
+        return users.why_foreign() or mounts.why_foreign()
     except PermissionError:
         return "we may not read its mount namespace (no CAP_SYS_PTRACE, or a security module forbids it)"
 

@@ -41,7 +41,7 @@ from cw_snapshot.snapshot import tree as trees
 from cw_snapshot.snapshot.criu_binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.criu_session import Callback, CriuSession, CriuTimeoutError
 from cw_snapshot.snapshot.dump_session import give_up_dump, start_dump
-from cw_snapshot.snapshot.entering import entrance
+from cw_snapshot.snapshot.entering import Entrance, entrance
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.guard import Guard, NoGuardError, claim, put_right
 from cw_snapshot.snapshot.image_streams import image_streams
@@ -91,6 +91,7 @@ class NodeTake:
         self._fault = fault
         self._root_dir = trees.root_folder(tree.root.pid)
         self._space = 0
+        self._way: Entrance | None = None
         self._foresight: dict[int, Foresight] = {}
         self._work: WorkFolder | None = None
         self._session: CriuSession | None = None
@@ -134,6 +135,8 @@ class NodeTake:
 
         :param job: its size, as a prediction takes it.
         """
+        with suppress(CwError, PermissionError):  # the findings say why
+            self._way = entrance(self.tree.root.pid)
         facts, goes_on = preflight.gather(self.tree), self._limits.pause is not None
         return preflight.inspect(self.tree, facts, self._criu, job, goes_on=goes_on)
 
@@ -145,6 +148,7 @@ class NodeTake:
 
     def open(self) -> None:
         """Start criu and hold it at pre-dump; look at what is slow to look at."""
+        self._way = self._way or entrance(self.tree.root.pid)
         images.load_messages()
         work, guard = self.claim()
         self._space = procfs.namespace(self.tree.root.pid, "pid")
@@ -156,11 +160,6 @@ class NodeTake:
         self._root_facts = describe.root_facts(self.tree.root)
         mended_images.prepare(self._images, self.tree.living)
         self._watch = MemoryWatch(member.pid for member in self.tree.living)
-        way = entrance(self.tree.root.pid)
-        if way.as_user:
-            # The folder stays ours: a guard trusts what is in it. The user's criu passes through.
-            work.path.chmod(0o711)
-            os.chown(self._images, way.uid, way.gid)
         room = 2 * len(self.tree.members) + _SPARE_ROOM
         self._journal = Journal(work.path / "journal", room, hold=self._limits.hold, fault=self._fault)
         flags = {pid: seen.flags for pid, seen in self._foresight.items()}
@@ -170,7 +169,7 @@ class NodeTake:
             self._session = start_dump(
                 self.tree.root,
                 self._criu,
-                way,
+                self._way,
                 self._images,
                 journal=self._journal.fd,
                 flags=flags_fd,
@@ -214,6 +213,8 @@ class NodeTake:
         session.answer(True)
         session.until("query-ext-files", self._left(self._limits.skeleton))
         self.times.mark("frozen")
+        assert self._way is not None
+        self._way.confirm()
         session.answer(True)
         session.until("post-dump", self._left(self._limits.skeleton))
         self.times.mark("dumped")
@@ -388,6 +389,7 @@ class NodeTake:
                     self.end()
 
     def _close(self) -> None:
+        self._way = None
         for part in (self._hold, self._session, self._pages, self._journal):
             if part is not None:
                 part.close()

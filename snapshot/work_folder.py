@@ -1,6 +1,10 @@
 """Work folders of takes and restores: on a tmpfs, private, locked by the process that uses them.
 
 The lock ends with its holder, so that a folder left by a dead one is recognised whoever it was.
+
+Anybody can create names in /dev/shm, so a folder counts only if we own it and nobody else can write it. Work
+folders lie in a private *home* there, which is never removed. The sticky bit keeps others from renaming it,
+so paths below a checked home are safe to use.
 """
 
 from __future__ import annotations
@@ -8,30 +12,101 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
+import stat
+import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import procfs
 
 PARENT = Path("/dev/shm")
 """A tmpfs on every Linux; images are written to it during the pause."""
 _PREFIX = "cw-snapshot."
+_OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
+_OTHERS_ANY = stat.S_IRWXG | stat.S_IRWXO
 
 GUARD_FILE = "guard"
 """Says what is going on; without it the operation has ended."""
 
 
+class UnsafeTmpfsError(CwError):
+    """Other users could replace our work folders: {why}.
+
+    Fix: `chown root /dev/shm && chmod 1777 /dev/shm`.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+def why_unsafe() -> str | None:
+    """Why others can rename our entries in the tmpfs (inode(7), the sticky bit); None if they can't."""
+    seen = PARENT.stat()
+    if seen.st_uid not in (0, os.geteuid()):
+        return f"{PARENT} belongs to uid {seen.st_uid}"
+    if seen.st_mode & _OTHERS_WRITE and not seen.st_mode & stat.S_ISVTX:
+        return f"{PARENT} has mode {stat.S_IMODE(seen.st_mode):o}, without the sticky bit"
+    return None
+
+
+def _open_ours(path: Path, forbidden: int = _OTHERS_WRITE) -> int | None:
+    """A descriptor of a folder that we own and that has none of the `forbidden` mode bits; else None."""
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return None
+    seen = os.fstat(fd)
+    if seen.st_uid == os.geteuid() and not seen.st_mode & forbidden:
+        return fd
+    os.close(fd)
+    return None
+
+
+def _ours_in(folder: Path, prefix: str, forbidden: int = _OTHERS_WRITE) -> list[Path]:
+    found = []
+    for path in sorted(folder.glob(f"{prefix}*")):
+        with suppress(OSError):  # a stranger's entry may be a dead FUSE mount
+            if (fd := _open_ours(path, forbidden)) is not None:
+                os.close(fd)
+                found.append(path)
+    return found
+
+
+def _home_name() -> str:
+    return f"cw-snapshot-{os.geteuid()}"
+
+
+def _homes() -> list[Path]:
+    """Usually one. Commands that find its name taken at the same moment make one each."""
+    return _ours_in(PARENT, _home_name(), _OTHERS_ANY)
+
+
+def _home() -> Path:
+    """Where new work folders go. If a stranger has taken the usual name, it gets one that nobody can guess.
+
+    :raises UnsafeTmpfsError: no name there is safe.
+    """
+    if why := why_unsafe():
+        raise UnsafeTmpfsError(why=why)
+    if not (homes := _homes()):
+        with suppress(FileExistsError):
+            (PARENT / _home_name()).mkdir(mode=0o700)
+        homes = _homes()
+    return homes[0] if homes else Path(tempfile.mkdtemp(prefix=f"{_home_name()}-", dir=PARENT))
+
+
 def work_folder_of(name: str) -> Path:
     """Where the work folder of an operation is while it is under way."""
-    return PARENT / f"{_PREFIX}{name}"
+    name = f"{_PREFIX}{name}"
+    return next((path for path in work_folders() if path.name == name), None) or _home() / name
 
 
 class WorkFolder:
     """A new folder of ours, 0700."""
 
     def __init__(self, name: str) -> None:
-        self.path = work_folder_of(name)
+        self.path = _home() / f"{_PREFIX}{name}"
         fd = None
         while fd is None:  # until it is locked it looks abandoned, and another operation may remove it
             self.path.mkdir(mode=0o700)
@@ -44,14 +119,12 @@ class WorkFolder:
 
 
 def _lock(path: Path, how: int) -> int | None:
-    """A descriptor that holds the lock of a work folder; None if the folder is gone.
+    """A descriptor that holds the lock of a work folder; None if the folder is gone or not ours.
 
     :param how: of flock.
     :raises BlockingIOError: somebody else holds it, and `how` is not to wait.
     """
-    try:
-        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    except FileNotFoundError:
+    if (fd := _open_ours(path)) is None:
         return None
     try:
         fcntl.flock(fd, how)
@@ -67,7 +140,13 @@ def _lock(path: Path, how: int) -> int | None:
 def told_guard(path: Path) -> list[str]:
     """What the guard was told, a fact each (docs/internals/guard.md); nothing after its end."""
     try:
-        text = (path / GUARD_FILE).read_text()
+        if (fd := _open_ours(path)) is None:
+            return []
+        try:
+            with os.fdopen(os.open(GUARD_FILE, os.O_RDONLY | os.O_CLOEXEC, dir_fd=fd)) as file:
+                text = file.read()
+        finally:
+            os.close(fd)
     except OSError:
         return []
     return text.rpartition("\n")[0].splitlines()
@@ -102,8 +181,10 @@ def folders_in_use() -> list[Path]:
 
 
 def work_folders() -> list[Path]:
-    """Of all operations on this node, also of dead ones."""
-    return sorted(PARENT.glob(f"{_PREFIX}*"))
+    """Of all operations on this node, also of dead ones. Older versions made theirs directly in the tmpfs."""
+    if why_unsafe():
+        return []
+    return [path for folder in (*_homes(), PARENT) for path in _ours_in(folder, _PREFIX)]
 
 
 def _in_use(path: Path) -> bool:
@@ -139,9 +220,9 @@ def _guarded(path: Path) -> bool:
 @contextmanager
 def entry_lock() -> Iterator[None]:
     """Held while an operation looks at the others of this node and makes its own work folder known."""
-    fd = os.open(PARENT / "cw-snapshot-lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX)
+    _home()
+    with ExitStack() as held:
+        for home in _homes():  # everybody's list has the oldest, and the same order
+            if (fd := _lock(home, fcntl.LOCK_EX)) is not None:
+                held.callback(os.close, fd)
         yield
-    finally:
-        os.close(fd)

@@ -96,7 +96,7 @@ def test_links_and_pipes_are_not_followed(tmp_path: Path) -> None:
 def test_an_operation_under_way_and_one_that_died(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(work_folder, "PARENT", tmp_path)
     with operation(Settings(state_dir=tmp_path), "take", "job", {}) as op:
-        images = tmp_path / f"cw-snapshot.{op.id}" / "images"
+        images = work_folder.work_folder_of(op.id) / "images"
         images.mkdir(parents=True)
         (images / "dump.log").write_text("under way\n")
         (images / "pages-1.img").write_text("memory\n")

@@ -101,9 +101,10 @@ def test_layout(programs: Path, tmp_path: Path) -> None:
         True,
         False,
     ]
+    kept = (str(tmp_path), str(tmp_path / "running"), SIGNALS)
     assert procfs.descriptors(job.pid) == [
         *(procfs.Descriptor(n, "/dev/null") for n in range(3)),
-        *(d for d in procfs.descriptors(job.pid) if d.fd > 2 and d.target in (str(tmp_path), SIGNALS)),
+        *(d for d in procfs.descriptors(job.pid) if d.fd > 2 and d.target in kept),
     ]
     assert procfs.status(root)["Seccomp"] == "2"
     assert procfs.status(root)["NoNewPrivs"] == "0", "set-uid programs go on working"

@@ -57,7 +57,7 @@ def comes_back(engine: Engine, job: str) -> None:
 
 @pytest.mark.every_criu
 def test_a_job_of_another_user(engine: Engine) -> None:
-    """Without CAP_SYS_RESOURCE criu must run as that user: prlimit(2) refuses across uids."""
+    """Also without CAP_SYS_RESOURCE, where prlimit(2) refuses across uids."""
     engine.job("users", [PYTHON, "-u", "-c", SHARED], "--user", "nobody", cwd=Path("/"))
     engine.wait_lines("users", 3)
     uid = procfs.status(engine.root("users"))["Uid"].split()

@@ -255,11 +255,13 @@ def test_gpus_of_others_are_refused_by_name(tmp_path: Path) -> None:
 
 
 def test_clients_of_mps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert gpu_findings.mps_server() is None
-    for pid, comm in ((6, "bash"), (7, "nvidia-cuda-mps")):
+    assert gpu_findings.mps_server([]) is None
+    for pid, comm, uid in ((5, "bash", 1001), (6, "bash", 1000), (7, "nvidia-cuda-mps", 1000)):
         (tmp_path / str(pid)).mkdir()
         (tmp_path / str(pid) / "comm").write_text(f"{comm}\n")
-    assert gpu_findings.mps_server(tmp_path) == 7
-    monkeypatch.setattr(gpu_findings, "mps_server", lambda: 7)
+        (tmp_path / str(pid) / "status").write_text(f"Name:\t{comm}\nUid:\t{uid}\t0\t0\t0\n")
+    assert gpu_findings.mps_server([6], tmp_path) == 7
+    assert gpu_findings.mps_server([5], tmp_path) is None, "a stranger's process blocks no take"
+    monkeypatch.setattr(gpu_findings, "mps_server", lambda _: 7)
     assert "gpu-mps" in {f.code for f in gpu_findings.findings([facts("/dev/nvidiactl")], [])}
     assert "gpu-mps" not in {f.code for f in gpu_findings.findings([facts("/dev/null")], [])}

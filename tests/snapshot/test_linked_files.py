@@ -148,6 +148,9 @@ def test_what_is_deleted_on_nfs_is_copied_in_the_pause(tmp_path: Path) -> None:
     with pytest.raises(linked_files.NamelessFileError, match="No such file"):
         linked_files.mend(tmp_path, Path("/"))
     deleted.write_text("last words")
+    with pytest.raises(linked_files.NamelessFileError, match="has been replaced"):
+        linked_files.mend(tmp_path, Path("/"))
+    (tmp_path / "links").write_text(f"link 9 {deleted.stat().st_dev} {deleted.stat().st_ino} 3 4\n")
     linked_files.mend(tmp_path, Path("/"))
     (remap,) = images.load(tmp_path / "remap-fpath.img", "remap_file_path", "remap_file_path_entry")
     assert remap.remap_type == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+from pathlib import Path
 
 import pytest
 
@@ -35,6 +36,21 @@ def test_another_operation_removes_it_before_it_is_locked(monkeypatch: pytest.Mo
     finally:
         work.remove()
     assert not work.path.exists()
+
+
+def test_homes_made_at_the_same_moment_all_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(work_folder, "PARENT", tmp_path)
+    usual = tmp_path / f"cw-snapshot-{os.geteuid()}"
+    usual.touch()
+    work = WorkFolder(NAME)
+    usual.unlink()
+    usual.mkdir(mode=0o700)
+    assert work_folder.folders_in_use() == [work.path] == [work_folder_of(NAME)]
+    with work_folder.entry_lock():
+        for home in (usual, work.path.parent):
+            with taken_over(home) as free:
+                assert not free
+    work.remove()
 
 
 def test_who_waited_for_a_removed_folder_has_not_its_successor(monkeypatch: pytest.MonkeyPatch) -> None:
