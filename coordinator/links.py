@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -10,20 +12,62 @@ from typing import Any
 
 from cw_snapshot.snapshot import net_control, tree
 
+_LANE = {"nic": str, "state": str, "last_event": str} | dict.fromkeys(
+    ("bytes", "rtt_us", "failures", "last_event_s"), int
+)
+_STATS = {"nics": [{"nic": str}], "communicators": [{"role": str, "lanes": [_LANE]}]}
+"""What we use of an answer to `stats`."""
+_LONGEST_TEXT = 256
+_TREE_SECONDS = 60
+_TREE_BYTES = 64 << 20
+"""For all answers together: a job can have any number of processes."""
+
 
 def of_processes(root: int) -> list[dict[str, Any]]:
     """Of each process below a root that uses the plugin: pid, rank (None: it has none), and what its control
     socket answers to `stats`; or `silent`, why it does not answer."""
     found = []
+    deadline, room = time.monotonic() + _TREE_SECONDS, _TREE_BYTES
     for member in tree.find(root).members:
         about: dict[str, Any] = {"pid": member.pid, "rank": _rank(member.pid)}
-        try:
-            answer = net_control.ask(member.pid, "stats")
-        except net_control.PluginSilentError as error:
-            answer = {"silent": error.message, "nics": [], "communicators": []}
-        if answer is not None:
+        if room < 0 or time.monotonic() > deadline:
+            why = f"Processes from {member.pid} on were not asked: the others took too long or sent too much"
+            found.append(about | _silent(why))
+            break
+        if (answer := _stats(member.pid)) is not None:
+            room -= len(json.dumps(answer))
             found.append(about | answer)
     return found
+
+
+def _stats(pid: int) -> dict[str, Any] | None:
+    try:
+        answer = net_control.ask(pid, "stats")
+        return None if answer is None else dict(_shaped(answer, _STATS))
+    except (net_control.PluginSilentError, net_control.PluginRefusedError) as error:
+        return _silent(error.message)
+    except ValueError:
+        return _silent(f"What process {pid} sent is not the net plugin's statistics")
+
+
+def _silent(why: str) -> dict[str, Any]:
+    return {"silent": why, "nics": [], "communicators": []}
+
+
+def _shaped(value: Any, shape: Any) -> Any:
+    """The parts of a value that a shape names.
+
+    :raises ValueError: one is missing or of another type.
+    """
+    if isinstance(shape, dict) and isinstance(value, dict):
+        return {key: _shaped(value.get(key), inner) for key, inner in shape.items()}
+    if isinstance(shape, list) and isinstance(value, list):
+        return [_shaped(item, shape[0]) for item in value]
+    if shape is str and isinstance(value, str):
+        return value[:_LONGEST_TEXT]
+    if shape is int and isinstance(value, int) and -1 <= value < 1 << 64:
+        return value
+    raise ValueError(shape)
 
 
 def _rank(pid: int) -> int | None:

@@ -1,7 +1,8 @@
 """Speaking with the net plugin in a process (docs/internals/net-plugin.md).
 
 Its control socket has a name in the network namespace of the process, and is found by what the process holds
-open: the name outlives a snapshot, pids and namespaces don't.
+open: the name outlives a snapshot, pids and namespaces don't. Any user can bind such a name, and a job can
+answer anything: the listener is checked, and answers are limited in time, size and depth.
 """
 
 from __future__ import annotations
@@ -9,7 +10,10 @@ from __future__ import annotations
 import ctypes
 import json
 import os
+import re
 import socket
+import struct
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -19,7 +23,12 @@ from typing import Any
 
 from cw_snapshot.errors import CwError
 
-_NAME = "@cwsnap-net-"
+_ROW = re.compile(rb"^(?:\S+ +){6}(\d+) (@cwsnap-net-\d{1,20})$", re.MULTILINE)
+"""Inode and name in /proc/net/unix (proc_net(5)), where other sockets' names may hold any bytes."""
+_LARGEST = 4 << 20
+"""Bytes of an answer: about 30,000 lanes."""
+_DEEPEST = 8
+_UCRED = struct.Struct("iII")
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
@@ -39,11 +48,16 @@ class PluginRefusedError(CwError):
 
 def control_socket(pid: int) -> str | None:
     """The name of a process's control socket; None: it does not use the plugin, or is gone."""
+    found = _find(pid)
+    return found[1] if found else None
+
+
+def _find(pid: int) -> tuple[str, str] | None:
+    """Inode and name of a process's control socket."""
     with suppress(OSError):
-        rows = (line.split() for line in Path(f"/proc/{pid}/net/unix").read_text().splitlines())
-        names = {row[6]: row[7] for row in rows if len(row) > 7 and row[7].startswith(_NAME)}
-        if names:
-            return next((names[inode] for inode in _sockets(pid) if inode in names), None)
+        rows = _ROW.findall(Path(f"/proc/{pid}/net/unix").read_bytes())
+        if names := {inode.decode(): name.decode() for inode, name in rows}:
+            return next(((inode, names[inode]) for inode in _sockets(pid) if inode in names), None)
     return None
 
 
@@ -61,24 +75,26 @@ def ask(pid: int, line: str, patience: timedelta = timedelta(seconds=5)) -> dict
     """One command to the plugin of a process; None when it has none.
 
     :param patience: for the whole answer.
-    :raises PluginSilentError: there was no answer in time.
+    :raises PluginSilentError: there was no answer in time, or none that the plugin would give.
     :raises PluginRefusedError: the plugin said why not.
     """
-    name = control_socket(pid)
-    if name is None:
+    found = _find(pid)
+    if found is None:
         return None
     # A thread of its own: it stays in the other namespace.
     with ThreadPoolExecutor(1) as other:
         try:
-            answer = other.submit(_exchange, pid, name, line, patience).result()
+            answer = other.submit(_exchange, pid, *found, line, patience).result()
         except OSError as error:
             raise PluginSilentError(pid=pid, why=error.strerror or str(error)) from error
+        except ValueError as error:
+            raise PluginSilentError(pid=pid, why=str(error)) from error
     if "error" in answer:
-        raise PluginRefusedError(pid=pid, line=line, why=answer["error"])
+        raise PluginRefusedError(pid=pid, line=line, why=str(answer["error"])[:200])
     return answer
 
 
-def _exchange(pid: int, name: str, line: str, patience: timedelta) -> dict[str, Any]:
+def _exchange(pid: int, inode: str, name: str, line: str, patience: timedelta) -> dict[str, Any]:
     namespace = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
         if os.fstat(namespace).st_ino != Path("/proc/thread-self/ns/net").stat().st_ino and _LIBC.setns(
@@ -88,9 +104,47 @@ def _exchange(pid: int, name: str, line: str, patience: timedelta) -> dict[str, 
     finally:
         os.close(namespace)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
+        deadline = time.monotonic() + patience.total_seconds()
         connection.settimeout(patience.total_seconds())
         connection.connect("\0" + name[1:])
+        # Of the process that called listen(2), from which ours may have inherited the socket (unix(7)).
+        peer, uid, _ = _UCRED.unpack(
+            connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
+        )
+        if not peer or inode not in _sockets(peer):
+            raise ValueError(f"another process (pid {peer}, uid {uid}) listens on {name}")
         connection.sendall(line.encode() + b"\n")
-        with connection.makefile("rb") as reader:
-            answer: dict[str, Any] = json.loads(reader.readline() or b'{"error": "it closed the connection"}')
+        return parse_answer(_read_line(connection, deadline) or b'{"error": "it closed the connection"}')
+
+
+def _read_line(connection: socket.socket, deadline: float) -> bytes:
+    data = bytearray()
+    while (left := deadline - time.monotonic()) > 0:
+        connection.settimeout(left)
+        piece, end, _ = connection.recv(1 << 16).partition(b"\n")
+        data += piece
+        if len(data) > _LARGEST:
+            raise ValueError(f"it sent more than {_LARGEST >> 20} MiB")
+        if end or not piece:
+            return bytes(data)
+    raise TimeoutError("timed out")
+
+
+def parse_answer(line: bytes) -> dict[str, Any]:
+    """:raises ValueError: the line is not a JSON object, or is nested deeper than any of the plugin's."""
+    too_deep = ValueError(f"it sent JSON nested more than {_DEEPEST} deep")
+    try:
+        answer = json.loads(line)
+    except RecursionError:
+        raise too_deep from None
+    except ValueError:
+        answer = None
+    if not isinstance(answer, dict):
+        raise ValueError("what it sent is not a JSON object")
+    level: list[Any] = [answer]
+    for _ in range(_DEEPEST):
+        inside = (item for one in level for item in (one.values() if isinstance(one, dict) else one))
+        level = [item for item in inside if isinstance(item, dict | list)]
+    if level:
+        raise too_deep
     return answer
