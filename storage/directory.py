@@ -6,6 +6,7 @@ place; then the directory is fsynced. Temporary files live in `.tmp`, which no o
 reach; those a crash left behind are swept when they are old.
 
 Without hard links (BeeGFS before 7.4, many FUSE file systems), put_if_absent renames under a lock.
+Directories below the root are held by descriptor while they are used (see :mod:`beneath`).
 """
 
 from __future__ import annotations
@@ -17,11 +18,12 @@ import secrets
 import stat
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.storage.backend import Backend, StoredObject, check_name, check_prefix
+from cw_snapshot.storage.beneath import held, open_in
 from cw_snapshot.storage.errors import (
     ObjectMissingError,
     ObjectTooShortError,
@@ -38,6 +40,7 @@ _TEMPORARY = ".tmp"
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _REFUSED = {errno.EACCES, errno.EPERM}
 _ABSENT = {errno.ENOENT, errno.ENOTDIR}
+_FOLDER = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _LOCK = ".lock"
 _UNSUPPORTED = {errno.ENOSYS, errno.EOPNOTSUPP}
 _NO_LINKS = _UNSUPPORTED | {errno.EPERM, errno.EACCES, errno.EXDEV, errno.EMLINK, errno.EINVAL, errno.EIO}
@@ -118,7 +121,8 @@ class DirectoryBackend(Backend):
         check_name(name)
         with self._reported(name):
             try:
-                status = (self._root / name).stat()
+                with self._place(name) as path:
+                    status = path.stat()
             except OSError as error:
                 if error.errno in _ABSENT:
                     return None
@@ -127,11 +131,11 @@ class DirectoryBackend(Backend):
 
     def delete(self, name: str) -> None:
         check_name(name)
-        path = self._root / name
         with self._reported(name):
             try:
-                path.unlink()
-                _fsync_directory(path.parent)
+                with self._place(name) as path:
+                    path.unlink()
+                    _fsync_directory(path.parent)
             except OSError as error:
                 if error.errno not in _ABSENT:
                     raise
@@ -143,47 +147,47 @@ class DirectoryBackend(Backend):
             return self._root.stat().st_mtime
 
     def check_writable(self) -> None:
-        with self._reported(""):
-            self._check_root()
-            folder = self._root / _TEMPORARY
-            self._make_directory(folder)
-            temporary = folder / f"{os.getpid()}-{secrets.token_hex(8)}"
+        with self._reported(""), self._temporary() as (temporary, descriptor):
             try:
-                temporary.write_bytes(bytes(4096))
-                temporary = temporary.replace(temporary.with_suffix(".renamed"))
+                _write(descriptor, bytes(4096))
+            finally:
+                os.close(descriptor)
+            renamed = temporary.replace(temporary.with_suffix(".renamed"))
+            with suppress(OSError):
+                renamed.unlink()
+
+    @contextmanager
+    def _temporary(self) -> Iterator[tuple[Path, int]]:
+        """A new file and its descriptor, which the caller closes; its name is removed in the end."""
+        self._check_root()
+        with self._place(f"{_TEMPORARY}/{os.getpid()}-{secrets.token_hex(8)}", make=True) as path:
+            try:
+                yield path, os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             finally:
                 with suppress(OSError):
-                    temporary.unlink()
+                    path.unlink()
 
     @contextmanager
     def _written(self, name: str, data: Bytes) -> Iterator[tuple[Path, Path]]:
         """A durable temporary file with `data`, and the path it is for; then clean and make durable."""
         check_name(name)
-        target = self._root / name
         self._check_root()
-        self._make_directory(target.parent)
-        folder = self._root / _TEMPORARY
-        self._make_directory(folder)
-        temporary = folder / f"{os.getpid()}-{secrets.token_hex(8)}"
-        try:
-            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-            try:
-                if self._sweep_once.acquire(blocking=False):  # never released: once is enough
-                    self._sweep(os.fstat(descriptor).st_mtime)
-                _write(descriptor, data)
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
-            yield temporary, target
-        finally:
-            with suppress(OSError):
-                temporary.unlink()
-        _fsync_directory(target.parent)
+        with self._place(name, make=True) as target:
+            with self._temporary() as (temporary, descriptor):
+                try:
+                    if self._sweep_once.acquire(blocking=False):  # never released: once is enough
+                        self._sweep(temporary.parent, os.fstat(descriptor).st_mtime)
+                    _write(descriptor, data)
+                    os.fsync(descriptor)
+                finally:
+                    os.close(descriptor)
+                yield temporary, target
+            _fsync_directory(target.parent)
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
         """Exclude other writers, as far as the file system's locks reach. A lock ends with its process."""
-        flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
+        flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         descriptor = os.open(self._root / _LOCK, flags, 0o600)
         try:
             with suppress(OSError):  # no locks either: only two `repo init` at once can collide
@@ -196,19 +200,23 @@ class DirectoryBackend(Backend):
     def _opened(self, name: str) -> Iterator[int]:
         check_name(name)
         try:
-            descriptor = os.open(self._root / name, os.O_RDONLY | os.O_CLOEXEC)
+            with self._place(name) as path:
+                descriptor = open_in(path.parent, path.name, os.O_RDONLY | os.O_NONBLOCK)
         except OSError as error:
             if error.errno in _ABSENT:
                 raise ObjectMissingError(name=name, store=self.location) from error
             raise
         try:
+            if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+                raise ObjectUnreadableError(name=name, store=self.location, what="it is a FIFO")
             yield descriptor
         finally:
             os.close(descriptor)
 
     def _walk(self, prefix: str) -> Iterator[StoredObject]:
         try:
-            entries = list(os.scandir(self._root / prefix))
+            with self._place(prefix):  # refuses links; what acts on an entry checks again
+                entries = list(os.scandir(self._root / prefix))
         except OSError as error:
             if error.errno in _ABSENT:
                 return
@@ -230,20 +238,31 @@ class DirectoryBackend(Backend):
         if not self._root.is_dir():
             raise StoreUnreachableError(store=self.location, what="the directory is not there")
 
-    def _make_directory(self, path: Path) -> None:
-        """Make `path` and what is missing between it and the root, durably."""
-        if path.is_dir() or path == self._root:
-            return
-        self._make_directory(path.parent)
-        with suppress(FileExistsError):  # another thread or process was faster
-            path.mkdir(mode=0o700)
-        _fsync_directory(path.parent)
+    @contextmanager
+    def _place(self, name: str, *, make: bool = False) -> Iterator[Path]:
+        """A path for `name` whose directories nobody can exchange.
 
-    def _sweep(self, now: float) -> None:
+        :param make: those that are missing below the root, durably.
+        """
+        *folders, last = name.split("/")
+        with ExitStack() as opened:
+            descriptor = os.open(self._root, _FOLDER)
+            opened.callback(os.close, descriptor)
+            for folder in folders:
+                parent = held(descriptor)
+                if make and not os.path.lexists(parent / folder):
+                    with suppress(FileExistsError):  # another thread or process was faster
+                        (parent / folder).mkdir(mode=0o700)
+                    _fsync_directory(parent)
+                descriptor = open_in(parent, folder, _FOLDER)
+                opened.callback(os.close, descriptor)
+            yield held(descriptor) / last
+
+    def _sweep(self, folder: Path, now: float) -> None:
         """Remove stale temporary files. `now` is the store's own clock, not this machine's."""
         limit = now - self._stale_after.total_seconds()
         with suppress(OSError):  # tidying up may not fail a write
-            for entry in os.scandir(self._root / _TEMPORARY):
+            for entry in os.scandir(folder):
                 if entry.stat(follow_symlinks=False).st_mtime < limit:
                     Path(entry.path).unlink(missing_ok=True)
 
@@ -262,7 +281,7 @@ class DirectoryBackend(Backend):
                 kind = StoreNotPermittedError
             elif error.errno in _UNSUPPORTED:
                 kind = StoreUnsuitableError
-            path = error.filename or (self._root / name)
+            path = self._root / name
             raise kind(
                 store=self.location,
                 what=error.strerror or type(error).__name__,

@@ -217,9 +217,6 @@ def test_whether_it_can_be_written_is_known_before(
     backend.check_writable()
     assert not any(path.is_file() for path in root.rglob("*"))
 
-    def refuse(self: Path, data: bytes) -> None:
-        raise OSError(errno.EROFS, "Read-only file system", str(self))
-
-    monkeypatch.setattr(Path, "write_bytes", refuse)
+    monkeypatch.setattr(os, "write", failing(errno.EROFS))
     with pytest.raises(StoreReadOnlyError):
         backend.check_writable()

@@ -1,0 +1,47 @@
+"""Opening names below a repository's directory without following another user's symbolic links.
+
+Whoever can write the directory could otherwise have root read, write and delete files anywhere.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from pathlib import Path
+
+from cw_snapshot.errors import ExitCode
+from cw_snapshot.storage.errors import StoreError
+
+
+class StoreLinkError(StoreError):
+    """{path} is a symbolic link (of uid {uid}) that another user could have put in the repository.
+
+    Fix: remove it, and let only root write the repository's directories.
+    """
+
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+def open_in(folder: Path, name: str, flags: int) -> int:
+    """Open one name in a folder. A link is followed only if nobody else can have made it.
+
+    :param folder: from :func:`held`.
+    :raises StoreLinkError, OSError: it can't be opened.
+    """
+    path = folder / name
+    try:
+        return os.open(path, flags | os.O_NOFOLLOW | os.O_CLOEXEC)
+    except OSError as error:
+        # With O_DIRECTORY a link gives ENOTDIR (fs/namei.c).
+        if error.errno not in (errno.ELOOP, errno.ENOTDIR) or not path.is_symlink():
+            raise
+    link, around = path.lstat(), folder.stat()
+    if {link.st_uid, around.st_uid} - {0, os.getuid()} or around.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        raise StoreLinkError(path=folder.resolve() / name, uid=link.st_uid)
+    return os.open(path, flags | os.O_CLOEXEC)
+
+
+def held(descriptor: int) -> Path:
+    """A path to what a descriptor holds, whatever happens to its names (proc_pid_fd(5))."""
+    return Path(f"/proc/self/fd/{descriptor}")
