@@ -19,6 +19,7 @@ from cw_snapshot.cli.tables import printable
 from cw_snapshot.coordinator.jobs import JobStore
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.coordinator.state import make_private, require_root
+from cw_snapshot.coordinator.state_rights import secure_state_dir
 from cw_snapshot.errors import CwError, ExitCode, InternalError, UsageError
 from cw_snapshot.errors.base import EXIT_MEANING
 from cw_snapshot.storage.compression import Compression
@@ -43,7 +44,7 @@ class Context:
 
     def store(self) -> JobStore:
         require_root()
-        make_private(self.settings.state_dir)
+        secure_state_dir(make_private(self.settings.state_dir))
         return JobStore(self.settings.state_dir)
 
     def repository(self) -> Repository:
@@ -203,6 +204,8 @@ def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[...
             if (output := click.get_current_context().find_object(Output)) is not None:
                 output.as_json = as_json
             context = Context(load_settings(os.environ, overrides, config), as_json, config)
+            if os.geteuid() == 0:
+                secure_state_dir(context.settings.state_dir)
             return function(context, **values)
 
         with_context.__doc__ = function.__doc__

@@ -53,7 +53,9 @@ def main() -> None:
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             os.execv(sys.executable, [sys.executable, "-I", "-m", "cw_snapshot.cli", *sys.argv[1:]])
         from cw_snapshot.cli.main import run
+        from cw_snapshot.coordinator.limits import forbid_core_dumps
 
+        forbid_core_dumps()
         status = run()
     except KeyboardInterrupt:  # during the imports; later the command handles it
         os.write(2, b"cw-snapshot: interrupted\n")

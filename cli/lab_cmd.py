@@ -10,6 +10,7 @@ import click
 from cw_snapshot.cli.command import Context, absolute, command, settings_options
 from cw_snapshot.cli.groups import Group
 from cw_snapshot.cli.tables import print_table
+from cw_snapshot.coordinator.limits import callers_core_limit
 from cw_snapshot.coordinator.state import require_root
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.lab import host_names, labs, namespaces, network
@@ -47,7 +48,8 @@ def lab_command() -> None:
 def up_command(context: Context, name: str, nodes: int, nics: int) -> None:
     """Make a lab. One that is up already, with the same shape, is left as it is."""
     require_root()
-    lab, made = labs.up(name, nodes, nics)
+    with callers_core_limit():  # agents pass it on to jobs
+        lab, made = labs.up(name, nodes, nics)
     document = {**_describe(lab), "made": made}
 
     def text() -> None:
@@ -88,7 +90,8 @@ def exec_command(name: str, node: str, words: tuple[str, ...]) -> None:
     lab = labs.find(name)
     enter = host_names.entering(lab.plan, lab.folder, lab.node(node))
     try:
-        os.execvp(enter[0], [*enter, *words])
+        with callers_core_limit():
+            os.execvp(enter[0], [*enter, *words])
     except OSError as error:
         raise UsageError(what=f"{enter[0]} can't be started: {error.strerror}") from error
 

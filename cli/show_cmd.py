@@ -11,7 +11,8 @@ from cw_snapshot.cli.command import Context, command, settings_options
 from cw_snapshot.cli.list_cmd import describe
 from cw_snapshot.cli.tables import cut, printable, size_text
 from cw_snapshot.cli.take_report import compared_lines
-from cw_snapshot.coordinator.redaction import Redactor
+from cw_snapshot.coordinator.job_secrets import NET_KEY
+from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
 from cw_snapshot.coordinator.tree_document import tree_documents
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.storage.marks import bad_snapshots
@@ -62,6 +63,14 @@ def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> Non
             click.echo(printable(f"  {socket['kind']} {socket['state']} {socket['local']}{peer}".rstrip()))
 
 
+def _hide_net_key(tree: Mapping[str, Any]) -> None:
+    """Even with --secrets: nobody needs to read it, and the job may still run."""
+    for process in tree["processes"]:
+        for index, variable in enumerate(process.get("environment", [])):
+            if variable.startswith(f"{NET_KEY}="):
+                process["environment"][index] = f"{NET_KEY}={HIDDEN}"
+
+
 @command("show", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
 @click.option("--environment", is_flag=True, help="Also the environment of the job's root.")
@@ -77,6 +86,8 @@ def show_command(context: Context, environment: bool, secrets: bool, snapshot: s
     pinned = is_pinned(repository, commit.ref)
     marked = commit.ref in bad_snapshots(repository, commit.job)
     trees = tree_documents(repository, commit, None if secrets else Redactor())
+    for document in trees.values():
+        _hide_net_key(document)
 
     def text() -> None:
         click.echo(f"{commit.snapshot} of job {commit.job}, incarnation {commit.incarnation}")

@@ -12,7 +12,9 @@ import click
 from cw_snapshot.cli.command import Context, absolute, note
 from cw_snapshot.cli.nodes_option import NodeNames
 from cw_snapshot.coordinator.job_input import input_of
+from cw_snapshot.coordinator.job_secrets import withheld
 from cw_snapshot.coordinator.jobs import check_identity
+from cw_snapshot.coordinator.settings import parse_variables
 from cw_snapshot.coordinator.start import StartRequest, caller_environment
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.gpu_environment import for_snapshots
@@ -33,6 +35,13 @@ _OPTIONS = (
     ),
     click.option("--user", help="Run the job as this user."),
     click.option(
+        "--pass-env",
+        multiple=True,
+        metavar="NAME",
+        help="Let the job inherit a variable that may open the store, or all that match: 'AWS_*'. "
+        "May be repeated.",
+    ),
+    click.option(
         "--gpu",
         is_flag=True,
         help="The job uses NVIDIA GPUs: set what its snapshots need in its environment, where it is unset. "
@@ -52,10 +61,15 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
         labels: tuple[str, ...],
         nproc_per_node: int | None,
         user: str | None,
+        pass_env: tuple[str, ...],
         gpu: bool,
         cmd: tuple[str, ...],
         **others: Any,
     ) -> Any:
+        try:
+            passed = parse_variables(pass_env) if pass_env else context.settings.pass_env
+        except ValueError as error:
+            raise UsageError(what=f"--pass-env: {error}") from error
         request = StartRequest(
             job=check_identity("job id", job_id),
             command=cmd,
@@ -65,6 +79,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
             folder=absolute(Path()),
             gpu=gpu,
             stdin=input_of(),
+            pass_env=passed,
         )
         return function(context, request, **others)
 
@@ -86,7 +101,12 @@ def parse_labels(texts: tuple[str, ...]) -> dict[str, str]:
 
 
 def tell_start(request: StartRequest, *, on_nodes: bool) -> None:
-    """Say what a job on GPUs is started with, and which input it does not get."""
+    """Say what a job on GPUs is started with, and which variables and input a job does not get."""
+    if dropped := withheld(caller_environment(), request.pass_env):
+        note(
+            f"note: job {request.job} does not get {', '.join(dropped)}, which may open the store of "
+            "snapshots. If it needs them, give --pass-env NAME or --pass-env 'AWS_*'"
+        )
     if request.gpu and (added := for_snapshots(request.job, 0, caller_environment())):
         note("set for snapshots of its GPUs: " + " ".join(f"{name}={value}" for name, value in added.items()))
     lost = f"{request.stdin.file}, which the nodes may not have" if request.stdin.file else ""

@@ -38,6 +38,7 @@ from cw_snapshot.coordinator.tls import COORDINATOR, Identity
 from cw_snapshot.coordinator.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.wire import remote_errors, service
 from cw_snapshot.coordinator.wire.frames import Frames
+from cw_snapshot.coordinator.wire_checks import check_begin, check_folder
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import old_addresses, procfs
 
@@ -126,6 +127,7 @@ class Agent:
         )
 
     def start(self, request: wire.StartRequest) -> wire.JobFacts:
+        check_folder(request.folder)
         wanted = StartRequest(
             job=request.job,
             command=list(request.command),
@@ -209,6 +211,7 @@ class Agent:
                     node=self._node,
                     version=version("cw-snapshot"),
                 )
+            check_begin(begin)
             self.forget_old_addresses()
             tree = f"{begin.job}/{begin.tree}"
             if not service.is_plan(begin) and not self._epochs.begin(tree, begin.epoch):

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import grpc
 
 from cw_snapshot.coordinator.job_logs import LogBlock
+from cw_snapshot.coordinator.ownership import check_file
 from cw_snapshot.coordinator.tls import Identity
 from cw_snapshot.coordinator.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.wire import remote_errors, service
@@ -77,6 +78,7 @@ class Cluster:
     def load(cls, path: Path) -> Cluster:
         """:raises ClusterFileError: it is none."""
         try:
+            check_file(path)
             data: dict[str, Any] = json.loads(path.read_text())
             if data["schema"] != SCHEMA:
                 raise ClusterFileError(path=path, why=f"its schema is {data['schema']}, not {SCHEMA}")

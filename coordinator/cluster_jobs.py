@@ -11,6 +11,7 @@ from functools import partial
 from cw_snapshot.coordinator.allocation import allocation_end, labels_here
 from cw_snapshot.coordinator.cluster import CALL, Cluster, NodeUnreachableError, answers_of, ask_all
 from cw_snapshot.coordinator.cluster_records import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.job_secrets import with_net_key, without_store_keys
 from cw_snapshot.coordinator.jobs import now_text
 from cw_snapshot.coordinator.operation_records import JobIsRestoredError
 from cw_snapshot.coordinator.start import StartRequest, is_torchrun, job_environment
@@ -228,6 +229,7 @@ def start(
     """
     if len(set(nodes)) != len(nodes):
         raise UsageError(what="a node is named twice in --nodes")
+    environment = with_net_key(without_store_keys(environment, request.pass_env))
     if interface is None and "NCCL_SOCKET_IFNAME" not in environment:
         environment = {"CWSNAP_NET_IFNAME": _ALL_NICS, **environment}
     if request.nproc_per_node is not None and is_torchrun(request.command):

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import ctypes
 import resource
+import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 
 from cw_snapshot.errors import CwError, ExitCode
 
 _LEAST_DESCRIPTORS = 1024
 _callers_soft: int | None = None
 """The caller's soft limit of descriptors, once it was raised."""
+_callers_core: int | None = None
+"""The caller's soft limit of core dumps, once it was lowered."""
+_NO_CORE = 1
+"""Bytes. Unlike 0, this also stops dumps that core_pattern pipes to a program (fs/coredump.c)."""
+_PR_SET_DUMPABLE = 4
+_STARTING = threading.Lock()
+"""Limits belong to the process, and an agent starts jobs from several threads."""
 
 
 class LimitsTooLowError(CwError):
@@ -33,18 +42,40 @@ def raise_descriptor_limit() -> None:
             _callers_soft = soft
 
 
+def forbid_core_dumps() -> None:
+    """Keep keys and pages out of core dumps: of this process, and of criu and the helpers that it starts.
+
+    execve(2) resets the dumpable flag but keeps the limit. The hard limit stays, for jobs.
+    """
+    global _callers_core
+    ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, ctypes.c_ulong(0))
+    _callers_core, hard = resource.getrlimit(resource.RLIMIT_CORE)
+    resource.setrlimit(resource.RLIMIT_CORE, (_NO_CORE if hard else 0, hard))
+
+
 @contextmanager
 def callers_limits() -> Iterator[None]:
-    """Within, processes are started with the soft limit that the caller gave us."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if _callers_soft is None:
+    """Within, processes are started with the soft limits that the caller gave us."""
+    with _STARTING, _soft_limit(resource.RLIMIT_NOFILE, _callers_soft), callers_core_limit():
+        yield
+
+
+def callers_core_limit() -> AbstractContextManager[None]:
+    """Within, processes are started with the caller's limit of core dumps. This one still leaves none."""
+    return _soft_limit(resource.RLIMIT_CORE, _callers_core)
+
+
+@contextmanager
+def _soft_limit(kind: int, value: int | None) -> Iterator[None]:
+    if value is None:
         yield
         return
-    resource.setrlimit(resource.RLIMIT_NOFILE, (_callers_soft, hard))
+    soft, hard = resource.getrlimit(kind)
+    resource.setrlimit(kind, (value, hard))
     try:
         yield
     finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        resource.setrlimit(kind, (soft, hard))
 
 
 def refuse_low_limits() -> None:

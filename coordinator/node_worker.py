@@ -36,7 +36,7 @@ from cw_snapshot.coordinator.barrier import (
 )
 from cw_snapshot.coordinator.gpu_node_take import GpuTakeWork
 from cw_snapshot.coordinator.jobs import tree_store
-from cw_snapshot.coordinator.limits import raise_descriptor_limit, refuse_low_limits
+from cw_snapshot.coordinator.limits import forbid_core_dumps, raise_descriptor_limit, refuse_low_limits
 from cw_snapshot.coordinator.node_restore import RestoreWork
 from cw_snapshot.coordinator.node_take import TakePlan, TakeWork
 from cw_snapshot.coordinator.opening import open_as_told
@@ -49,6 +49,7 @@ from cw_snapshot.coordinator.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.wire import remote_errors, service
 from cw_snapshot.coordinator.wire.frames import Frames
 from cw_snapshot.coordinator.wire_broker import WireBroker
+from cw_snapshot.coordinator.wire_checks import check_begin
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.compression import Compression
 
@@ -276,6 +277,7 @@ def main(arguments: Sequence[str]) -> int:
         phases = GPU_TAKE
     worker = Worker(frames, Member(begin.epoch, arguments[1], phases))
     try:
+        check_begin(begin)
         settings = load_settings(os.environ, {})
         refuse_low_limits()
         name = f"{begin.operation}.{begin.tree}"
@@ -291,4 +293,5 @@ def main(arguments: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
+    forbid_core_dumps()
     sys.exit(main(sys.argv[1:]))

@@ -10,6 +10,7 @@ import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from cw_snapshot.coordinator.ownership import check_file
 from cw_snapshot.coordinator.settings import CONFIG_FILE, Settings
 from cw_snapshot.coordinator.state import make_private
 from cw_snapshot.coordinator.wire import agent_pb2 as wire
@@ -44,6 +45,7 @@ def read_key_file(path: Path) -> KeyFile:
 
 def _read(path: Path, kind: str, *, least: int) -> bytes:
     try:
+        check_file(path)
         with path.open("rb") as file:
             data = file.read(_LARGEST + 1)
     except OSError as error:

@@ -29,6 +29,7 @@ from cw_snapshot.coordinator.operation_records import (
     standing,
 )
 from cw_snapshot.coordinator.operations import open_log
+from cw_snapshot.coordinator.ownership import refuse_foreign_links
 from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.tree_document import tree_documents
@@ -268,8 +269,10 @@ def write_report(bundle: Bundle, target: Path, *, force: bool) -> int:
     """Write the bundle for its owner alone; returns its size in bytes.
 
     :raises ReportExistsError: the file is there, and `force` is not given.
+    :raises UntrustedPathError: another user's link leads to its folder.
     """
     data = bundle.archive()
+    refuse_foreign_links(target.parent)
     path = target.with_name(f".{target.name}.{os.getpid()}.tmp") if force else target
     try:
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.ownership import check_file
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu_binary import LOG_LEVEL
 from cw_snapshot.storage.compression import Compression
@@ -123,6 +124,20 @@ def _parse_compression(text: Any) -> Compression:
         raise ValueError(f"{text!r} is not one of {', '.join(Compression)}") from None
 
 
+def parse_variables(given: Any) -> tuple[str, ...]:
+    """Names of variables, in which `*` stands for anything: a list, or one text with commas.
+
+    :raises ValueError: for anything else. The message leaves out what may be a secret value.
+    """
+    text = ",".join(map(str, given)) if isinstance(given, list | tuple) else str(given)
+    names = tuple(text.replace(",", " ").split())
+    if not all(re.fullmatch(r"[\w*]+", name, re.ASCII) for name in names):
+        raise ValueError("takes names without values, such as AWS_PROFILE or 'AWS_*'")
+    if any(name.startswith(_PREFIX) for name in names):
+        raise ValueError(f"jobs never get {_PREFIX}* variables")
+    return names
+
+
 @dataclass(frozen=True, slots=True)
 class Settings:
     """Everything that can be set."""
@@ -151,6 +166,8 @@ class Settings:
     """Older records of operations are deleted."""
     criu_log_level: int = LOG_LEVEL
     """0 to 4; 4 tells every step and makes pauses longer."""
+    pass_env: tuple[str, ...] = ()
+    """Names or patterns of variables that jobs inherit although they may open the store."""
 
     def to_json(self) -> dict[str, Any]:
         """As records tell them. The repository's URL may hold a password."""
@@ -171,6 +188,8 @@ class Settings:
             value = getattr(self, known.name)
             if isinstance(value, timedelta):
                 value = f"{value.total_seconds():f}"
+            if isinstance(value, tuple):
+                value = ",".join(value)
             if value is not None:
                 told[_PREFIX + known.name.upper()] = str(value)
         return told
@@ -207,6 +226,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "keep_operations": partial(_parse_number, _MOST_KEPT),
     "keep_operations_for": parse_duration,
     "criu_log_level": _parse_log_level,
+    "pass_env": parse_variables,
 }
 
 
@@ -239,6 +259,7 @@ def _flag(name: str) -> str:
 def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
     """The settings of a file, each with its value and where it stands."""
     try:
+        check_file(path)
         text = path.read_text(encoding="utf-8")
     except FileNotFoundError as error:
         if required:

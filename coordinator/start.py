@@ -12,6 +12,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.allocation import allocation_end, labels_here, step_daemon
 from cw_snapshot.coordinator.job_input import NO_INPUT, JobInput
+from cw_snapshot.coordinator.job_secrets import without_store_keys
 from cw_snapshot.coordinator.jobs import JobRecord, JobStore, new_record
 from cw_snapshot.coordinator.limits import callers_limits
 from cw_snapshot.coordinator.state import exclusive
@@ -40,6 +41,8 @@ class StartRequest:
     """It uses GPUs: set what their snapshots need."""
     stdin: JobInput = NO_INPUT
     """On this node alone: what it reads."""
+    pass_env: Sequence[str] = ()
+    """Names or patterns of variables that it inherits although they may open the store."""
 
 
 def is_torchrun(command: Sequence[str]) -> bool:
@@ -99,9 +102,10 @@ def _user_environment(base: Mapping[str, str], user: User | None) -> dict[str, s
 def start_job(store: JobStore, request: StartRequest, environment: Mapping[str, str]) -> JobRecord:
     """Start a job on this node alone.
 
-    :param environment: the caller's; the job inherits it.
+    :param environment: the caller's; the job inherits it, except the keys of the store.
     :raises JobRunsError: a job of that id runs.
     """
+    environment = without_store_keys(environment, request.pass_env)
     job = job_environment(
         environment, nnodes=1, node_rank=0, address="127.0.0.1", port=free_port(store.folder(request.job))
     )

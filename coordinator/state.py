@@ -60,7 +60,10 @@ class StateDamagedError(CwError):
 def make_private(folder: Path) -> Path:
     """Create a folder that only root can look into."""
     try:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for parent in reversed(folder.parents):
+            if not parent.exists():
+                parent.mkdir(mode=0o755, exist_ok=True)  # `parents=True` would leave it to the umask
+        folder.mkdir(mode=0o700, exist_ok=True)
     except OSError as error:
         raise NoStateDirError(path=folder, why=error.strerror) from error
     return folder

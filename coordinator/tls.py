@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import stat
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -10,6 +11,7 @@ import grpc
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
+from cw_snapshot.coordinator.ownership import check_file, warn
 from cw_snapshot.errors import CwError, ExitCode
 
 COORDINATOR = "cw-snapshot-coordinator"
@@ -52,6 +54,8 @@ class Identity:
             raise CertificateError(path=self.key, why="it is no open private key in PEM form") from error
         if key.public_key() != first.public_key():
             raise CertificateError(path=self.key, why=f"it is not the key of {self.certificate}")
+        if self.key.stat().st_mode & stat.S_IROTH:
+            warn(f"every user can read the private key {self.key}; `chmod 600` it")
 
     def server(self) -> grpc.ServerCredentials:
         self.check()
@@ -67,6 +71,7 @@ class Identity:
 
 def _read(path: Path) -> bytes:
     try:
+        check_file(path)
         return path.read_bytes()
     except OSError as error:
         raise CertificateError(path=path, why=error.strerror) from error

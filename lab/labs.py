@@ -198,7 +198,8 @@ def _read(name: str) -> Lab | None:
 @contextmanager
 def _lock() -> Iterator[None]:
     """One lab comes up or goes down at a time: they choose addresses by what the others have."""
-    FOLDER.mkdir(mode=0o700, parents=True, exist_ok=True)
+    FOLDER.parent.mkdir(mode=0o755, parents=True, exist_ok=True)  # whatever the umask allows
+    FOLDER.mkdir(mode=0o700, exist_ok=True)
     fd = os.open(FOLDER / ".lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX)

@@ -32,7 +32,11 @@ int64_t number(const char* name, int64_t usual, int64_t least, int64_t most) {
 
 std::string read_key() {
   const std::string path = text("CWSNAP_NET_KEY_FILE");
-  if (path.empty()) return "";
+  if (path.empty()) {
+    const std::string key = text("CWSNAP_NET_KEY");
+    if (!key.empty() && key.size() < 16) throw std::runtime_error("CWSNAP_NET_KEY has less than 16 bytes");
+    return key;
+  }
   std::ifstream file(path, std::ios::binary);
   std::stringstream content;
   content << file.rdbuf();

@@ -15,6 +15,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
+from cw_snapshot.coordinator.limits import forbid_core_dumps
 from cw_snapshot.coordinator.opening import open_repository
 from cw_snapshot.coordinator.policy.document import Retention
 from cw_snapshot.coordinator.policy.rules import retention_policy
@@ -75,4 +76,5 @@ def main(arguments: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
+    forbid_core_dumps()
     sys.exit(main(sys.argv[1:]))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from cw_snapshot.coordinator.ownership import refuse_foreign_links
 from cw_snapshot.coordinator.policy.interval import best, cost
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
@@ -49,6 +50,7 @@ def plot(target: Path, jobs: dict[str, tuple[float, float]]) -> None:
     axes.set_ylabel("% of the time lost to pauses and to work done again")
     axes.legend()
     axes.grid(visible=True, which="both", alpha=0.3)
+    refuse_foreign_links(target)
     try:
         figure.savefig(target)
     except (OSError, ValueError) as error:

@@ -11,6 +11,7 @@ from pathlib import Path
 import yaml
 from pydantic import ValidationError
 
+from cw_snapshot.coordinator.ownership import check_way, is_foreign
 from cw_snapshot.coordinator.policy.document import PolicyDocument
 from cw_snapshot.coordinator.yaml_text import Place, YamlError, read_yaml
 from cw_snapshot.errors import CwError, ExitCode
@@ -46,6 +47,8 @@ def read_policy(path: Path, *, obeyed: bool = False) -> PolicyDocument:
     :raises PolicyFileOpenError: others could have written what is to be done.
     """
     try:
+        if obeyed and is_foreign(check_way(path).stat()):  # before a stranger's FIFO can block us
+            raise PolicyFileOpenError(path=path)
         with path.open(encoding="utf-8") as file:
             status = os.fstat(file.fileno())
             text = file.read(_LARGEST + 1)

@@ -144,6 +144,7 @@ def test_one_listener_for_several_peers() -> None:
         ("CWSNAP_NET_SPREAD", "some"),
         ("CWSNAP_NET_CHUNK", "12k"),
         ("CWSNAP_NET_KEY_FILE", "/nowhere"),
+        ("CWSNAP_NET_KEY", "short"),
     ],
 )
 def test_settings_that_make_no_sense(

@@ -178,13 +178,20 @@ def test_control_refuses_nonsense(pair: Pair) -> None:
     assert net_control.ask(os.getppid(), "stats") is None
 
 
+@pytest.mark.parametrize("in_file", [True, False])
 @pytest.mark.parametrize("knows", [True, False])
 def test_who_does_not_know_the_key_stays_outside(
-    monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest, tmp_path: Path, knows: bool
+    monkeypatch: pytest.MonkeyPatch,
+    request: pytest.FixtureRequest,
+    tmp_path: Path,
+    knows: bool,
+    in_file: bool,
 ) -> None:
     key = b"0123456789abcdef" * 5
     (tmp_path / "key").write_bytes(key)
-    monkeypatch.setenv("CWSNAP_NET_KEY_FILE", str(tmp_path / "key"))
+    monkeypatch.setenv("CWSNAP_NET_KEY", "the file wins over this" if in_file else key.decode())
+    if in_file:
+        monkeypatch.setenv("CWSNAP_NET_KEY_FILE", str(tmp_path / "key"))
     plugin: Plugin = request.getfixturevalue("plugin")
     handle, listener = plugin.listen()
     (port,), (number,) = struct.unpack_from("<H", handle, 4), struct.unpack_from("<Q", handle, 8)

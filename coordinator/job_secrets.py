@@ -1,0 +1,41 @@
+"""Secrets in a job's environment: the store's stay out, the net plugin's key goes in."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterable, Mapping, Sequence
+from fnmatch import fnmatchcase
+
+NET_KEY = "CWSNAP_NET_KEY"
+_OF_THE_STORE = ("AWS_*", "BOTO_CONFIG")
+"""Where boto3 finds keys (botocore/credentials.py); new releases add names."""
+_HARMLESS = ("AWS_REGION", "AWS_DEFAULT_REGION", "AWS_EC2_METADATA_DISABLED", "AWS_BATCH_*", "AWS_OFI_*")
+
+
+def withheld(names: Iterable[str], passed: Sequence[str]) -> list[str]:
+    """The variables that a job does not inherit, because they may open the store.
+
+    :param passed: names or shell patterns of those that the user wants it to have.
+    """
+    kept = (*_HARMLESS, *passed)
+    return sorted(name for name in names if _matches(name, _OF_THE_STORE) and not _matches(name, kept))
+
+
+def _matches(name: str, patterns: Iterable[str]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
+def without_store_keys(environment: Mapping[str, str], passed: Sequence[str]) -> dict[str, str]:
+    """An environment without what is :func:`withheld`."""
+    dropped = withheld(environment, passed)
+    return {name: value for name, value in environment.items() if name not in dropped}
+
+
+def with_net_key(environment: Mapping[str, str]) -> dict[str, str]:
+    """An environment with a new key for the net plugin, unless the user has chosen one.
+
+    A variable, unlike a file, travels in snapshots to whichever node restores them.
+    """
+    if environment.get("CWSNAP_NET_KEY_FILE"):
+        return dict(environment)
+    return {NET_KEY: secrets.token_hex(32), **environment}
