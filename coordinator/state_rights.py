@@ -8,6 +8,7 @@ import stat
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from cw_snapshot.coordinator.ownership import UntrustedPathError, check_way, is_foreign, warn
@@ -16,6 +17,7 @@ _OURS = frozenset(
     {"jobs", "trees", "cluster-jobs", "operations", "policy", "drills", "known-repositories"}
     | {"epochs.json", "machine.json", "lost+found"}
 )
+_PUBLIC = ("/tmp", "/var/tmp", "/dev/shm", "/run/lock")
 _OPEN = stat.S_IRWXG | stat.S_IRWXO
 _WRITABLE = stat.S_IWGRP | stat.S_IWOTH
 
@@ -49,7 +51,10 @@ def _our_uid_in(folder: int) -> int | None:
 def _close(path: Path, fd: int, seen: os.stat_result) -> None:
     mode, names = stat.S_IMODE(seen.st_mode), set(os.listdir(fd))
     # Somebody may have named /tmp or a project's folder: closing that would lock its users out.
-    shared = bool(mode & stat.S_ISVTX or names - _OURS)
+    real = path.resolve()
+    volume = real.is_mount() and str(real) not in _PUBLIC  # a new tmpfs has mode 1777
+    others = [name for name in names - _OURS if not fnmatchcase(name, ".*.json.*.tmp")]
+    shared = bool(others or (mode & stat.S_ISVTX and not volume))
     if shared and mode & _WRITABLE:
         why = f"others can write it (mode {mode:04o}), and a state directory needs a folder of its own"
         raise UntrustedPathError(path=path, why=why)

@@ -153,7 +153,9 @@ def test_settings_that_make_no_sense(
     monkeypatch.setenv(name, value)
     with pytest.raises(NetError):
         Plugin(net_plugin())
-    assert f"{name}={value}" in capfd.readouterr().err
+    told = capfd.readouterr().err
+    assert name in told
+    assert (f"{name}={value}" in told) == (name != "CWSNAP_NET_KEY"), "every value but a key is repeated"
 
 
 def test_signals_are_left_to_the_threads_of_the_job(pair: Pair) -> None:
