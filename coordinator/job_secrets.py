@@ -9,7 +9,14 @@ from fnmatch import fnmatchcase
 NET_KEY = "CWSNAP_NET_KEY"
 _OF_THE_STORE = ("AWS_*", "BOTO_CONFIG")
 """Where boto3 finds keys (botocore/credentials.py); new releases add names."""
-_HARMLESS = ("AWS_REGION", "AWS_DEFAULT_REGION", "AWS_EC2_METADATA_DISABLED", "AWS_BATCH_*", "AWS_OFI_*")
+_HARMLESS = (
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+    "AWS_CA_BUNDLE",
+    "AWS_EC2_METADATA_DISABLED",
+    "AWS_BATCH_*",
+    "AWS_OFI_*",
+)
 
 
 def withheld(names: Iterable[str], passed: Sequence[str]) -> list[str]:
