@@ -183,6 +183,12 @@ def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[...
             "--max-pause", metavar="DURATION", help="Give up rather than pause the job for longer (5s)."
         ),
         "threads": click.option("--threads", type=int, help="Threads that read, compress and store."),
+        "trust": click.option(
+            "--trust",
+            is_flag=True,
+            default=None,
+            help="Restore setuid files too, and uids or capabilities that the job's owner lacks.",
+        ),
         "limit_memory": click.option(
             "--limit-memory", metavar="SIZE", help="Memory for buffers (a quarter of what is available)."
         ),

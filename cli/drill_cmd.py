@@ -38,7 +38,7 @@ def parse_run_for(text: str) -> timedelta:
         ExitCode.ABORTED: "it was restored, but did not go on; or the drill was interrupted",
     },
 )
-@settings_options("repository", "threads")
+@settings_options("repository", "threads", "trust")
 @click.option("--for", "run_for", default="10s", show_default=True, help="How long the job is watched.")
 @click.argument("snapshot", metavar="SNAP")
 def drill_command(context: Context, run_for: str, snapshot: str) -> None:

@@ -70,11 +70,15 @@ def _print_plan(report: RestoreReport) -> None:
 
 def print_decisions(facts: Mapping[str, Any], indent: str = "  ") -> None:
     """Warnings, and what will be done with files of the job, of one tree."""
+    if "owner" in facts:  # older agents don't say
+        uids = ", ".join(map(str, facts["uids"]))
+        click.echo(f"{indent}{'owner':<12} uid {facts['owner']}; processes run as uid {uids}")
     for finding in together(map(Finding.from_json, facts["findings"])):
         click.echo(printable(f"{indent}warning: {finding}"))
     for file in facts["files"]:
         why = f" ({file['why']})" if file["why"] else ""
-        click.echo(printable(f"{indent}{file['act']:<12} {file['path']}{why}"))
+        made = f", owner {file['uid']}:{file['gid']}, mode {file['mode']}" if "mode" in file else ""
+        click.echo(printable(f"{indent}{file['act']:<12} {file['path']}{why}{made}"))
 
 
 def tree_text(tree: Mapping[str, Any]) -> str:
@@ -104,7 +108,7 @@ def _print_report(report: RestoreReport) -> None:
         ExitCode.ABORTED: "failed or interrupted; what had been made was removed",
     },
 )
-@settings_options("repository", "threads")
+@settings_options("repository", "threads", "trust")
 @click.option(
     "--files",
     type=FilesPolicy(),

@@ -44,7 +44,7 @@ _LAST_WORDS_SECONDS = 5.0
     },
     context_settings={"allow_interspersed_args": False},
 )
-@settings_options("repository", "threads")
+@settings_options("repository", "threads", "trust")
 @start_options
 @click.option(
     "--files",

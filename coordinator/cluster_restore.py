@@ -346,6 +346,7 @@ class _Restore:
                 former_addresses=placement.former,
                 files=self._request.files.value,
                 redirect_to=str(redirect) if redirect else "",
+                trust=self._settings.trust,
                 plan_only=phases is PLAN_ONLY,
             ),
         )

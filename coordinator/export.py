@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -28,6 +28,15 @@ class ExportExistsError(CwError):
     """{path} exists already; nothing is written over.
 
     Fix: name another folder, or remove it.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class ExportFolderForeignError(CwError):
+    """The new folder {path} belongs to uid {uid} or is not empty; nothing was written.
+
+    Fix: export to a folder that only you can write, on a file system that keeps owners.
     """
 
     exit_code = ExitCode.REFUSED
@@ -78,6 +87,7 @@ def export_snapshot(
     for path in folders.values():
         if path.exists():
             raise ExportExistsError(path=path)
+    job = commit.summary.get("cluster_job") or commit.summary.get("job") or {}
     index = repository.load_index()
     readers = {name: open_tree(repository, node.ref, index=index) for name, node in wanted.items()}
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -88,13 +98,27 @@ def export_snapshot(
         shutil.rmtree(partial, ignore_errors=True)  # of an export that was killed
         partial.mkdir(mode=0o700)
         try:
-            title = f"{commit.job}/{commit.snapshot}, node {name}"
-            _export_tree(reader, PlainRestore(partial, reader.metadata), title, threads, progress)
+            with _own_folder(partial) as own:
+                plain = PlainRestore(own, reader.metadata)
+                _export_tree(reader, plain, threads, progress)
+                plain.finish(f"{commit.job}/{commit.snapshot}, node {name}", job.get("user"))
             partial.rename(folders[name])
         except BaseException:
             shutil.rmtree(partial, ignore_errors=True)
             raise
     return folders
+
+
+@contextmanager
+def _own_folder(path: Path) -> Iterator[Path]:
+    """A path to the folder that we have just made, which nobody can redirect."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    try:
+        if os.fstat(fd).st_uid != os.geteuid() or os.listdir(fd):
+            raise ExportFolderForeignError(path=path, uid=os.fstat(fd).st_uid)
+        yield Path(f"/proc/self/fd/{fd}")
+    finally:
+        os.close(fd)
 
 
 def _refuse_if_too_large(folder: Path, readers: Iterable[TreeReader]) -> None:
@@ -110,7 +134,7 @@ def _refuse_if_too_large(folder: Path, readers: Iterable[TreeReader]) -> None:
 
 
 def _export_tree(
-    reader: TreeReader, plain: PlainRestore, title: str, threads: int, progress: Callable[[int, int], None]
+    reader: TreeReader, plain: PlainRestore, threads: int, progress: Callable[[int, int], None]
 ) -> None:
     """Criu's images first: they tell where the memory belongs."""
     sizes = {name: stream.size for name, stream in reader.streams.items() if stream.size is not None}
@@ -125,7 +149,6 @@ def _export_tree(
                 sink = plain.memory_sink(int(name.removeprefix(_PAGES)), data, zeros)
                 sinks[name] = stack.enter_context(closing(sink))
         reader.pour(sinks, threads=threads, progress=progress)
-    plain.finish(title)
 
 
 def _runs(extents: Extents, *, zero: bool) -> list[Run]:

@@ -35,6 +35,7 @@ from cw_snapshot.snapshot.file_io import FileSink
 from cw_snapshot.snapshot.file_records import FileRecord
 from cw_snapshot.snapshot.file_rules import Act, FilePolicy
 from cw_snapshot.snapshot.gpu_restore import restorer
+from cw_snapshot.snapshot.privileges import uids_of
 from cw_snapshot.snapshot.restore import NodeRestore
 from cw_snapshot.storage.manifest import ManifestRef
 from cw_snapshot.storage.reader import TreeReader
@@ -132,18 +133,18 @@ class RestoreWork:
             log_level=self._settings.criu_log_level,
             guard_log=self._folder / "guard.log",
             until=step_daemon(),
+            user=self._record.get("user"),
+            trust=restore.trust,
             addresses=self._addresses,
         )
         self._node, self._reader = node, reader
         findings, decisions = node.plan(self._files, self._redirect)
         reader.check()  # before a file of the job is changed
         return {
+            "owner": node.owner,
+            "uids": uids_of(reader.metadata),
             "findings": [finding.to_json() for finding in findings],
-            "files": [
-                {"path": d.record.path, "act": d.act.value, "why": d.why}
-                for d in decisions
-                if d.act is not Act.USE
-            ],
+            "files": [d.to_json() for d in decisions if d.act is not Act.USE],
         }
 
     def _fetch(self) -> dict[str, Any]:

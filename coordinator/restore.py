@@ -29,6 +29,7 @@ from cw_snapshot.snapshot.file_records import FileRecord
 from cw_snapshot.snapshot.file_rules import Act, Decision, FilePolicy
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu_restore import restorer
+from cw_snapshot.snapshot.privileges import uids_of
 from cw_snapshot.snapshot.restore import NodeRestore
 from cw_snapshot.storage.commit import Commit, SnapshotRef
 from cw_snapshot.storage.manifest import ManifestRef
@@ -85,6 +86,10 @@ class RestoreReport:
     times: dict[str, float] = field(default_factory=dict)
     """Seconds that each phase took."""
     poured_bytes: int = 0
+    owner: int = 0
+    """Uid of the job's recorded owner."""
+    uids: list[int] = field(default_factory=list)
+    """Of its processes."""
     findings: list[Finding] = field(default_factory=list)
     files: list[Decision] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
@@ -98,12 +103,10 @@ class RestoreReport:
             "log": self.log,
             "phase_seconds": self.times,
             "poured_bytes": self.poured_bytes,
+            "owner": self.owner,
+            "uids": self.uids,
             "findings": [f.to_json() for f in self.findings],
-            "files": [
-                {"path": d.record.path, "act": d.act.value, "why": d.why}
-                for d in self.files
-                if d.act is not Act.USE
-            ],
+            "files": [d.to_json() for d in self.files if d.act is not Act.USE],
             "notes": self.notes,
         }
 
@@ -133,9 +136,12 @@ def restore(
     refuse_if_original_runs(commit)
     reader = open_tree(repository, ManifestRef(commit.nodes[0].digest, commit.nodes[0].size, None))
     if plan_only:
-        log = Path((commit.summary.get("job") or {}).get("log", os.devnull))
-        node = restorer(reader.metadata)(reader.metadata, criu=find_criu(), log=log)
-        report = RestoreReport(job, commit.snapshot)
+        record = commit.summary.get("job") or {}
+        log = Path(record.get("log", os.devnull))
+        node = restorer(reader.metadata)(
+            reader.metadata, criu=find_criu(), log=log, user=record.get("user"), trust=settings.trust
+        )
+        report = RestoreReport(job, commit.snapshot, owner=node.owner, uids=uids_of(reader.metadata))
         report.findings, report.files = node.plan(request.files, request.redirect_to)
         reader.check()
         return report
@@ -225,7 +231,10 @@ class _Restore:
             log_level=self._settings.criu_log_level,
             guard_log=self._op.folder / "guard.log",
             until=step_daemon(),
+            user=self._job.get("user"),
+            trust=self._settings.trust,
         )
+        report.owner, report.uids = node.owner, uids_of(reader.metadata)
         self._note_phase("plan")
         report.findings, report.files = node.plan(self._request.files, self._request.redirect_to)
         reader.check()  # before a file of the job is changed

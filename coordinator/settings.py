@@ -117,6 +117,13 @@ def _parse_log_level(text: Any) -> int:
     return int(str(text))
 
 
+def _parse_switch(text: Any) -> bool:
+    word = str(text).strip().lower()
+    if word not in ("true", "yes", "on", "1", "false", "no", "off", "0", ""):
+        raise ValueError(f"{text!r} is neither true nor false")
+    return word in ("true", "yes", "on", "1")
+
+
 def _parse_compression(text: Any) -> Compression:
     try:
         return Compression(str(text))
@@ -160,6 +167,8 @@ class Settings:
     """Bytes of buffers of a take; None for a quarter of what is available."""
     compression: Compression = Compression.AUTO
     """How hard a take tries to store less."""
+    trust: bool = False
+    """A restore grants whatever uids, capabilities and modes a snapshot asks for."""
     keep_operations: int = 1000
     """Records of operations that are kept: the newest."""
     keep_operations_for: timedelta = timedelta(days=180)
@@ -223,6 +232,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "threads": partial(_parse_number, _MOST_THREADS),
     "limit_memory": parse_size,
     "compression": _parse_compression,
+    "trust": _parse_switch,
     "keep_operations": partial(_parse_number, _MOST_KEPT),
     "keep_operations_for": parse_duration,
     "criu_log_level": _parse_log_level,

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.snapshot import images, platform_facts, procfs
+from cw_snapshot.snapshot import images, platform_facts, privileges, procfs
 from cw_snapshot.snapshot.criu_binary import Criu
 from cw_snapshot.snapshot.families import Family
 from cw_snapshot.snapshot.file_records import FileRecord, directories
@@ -119,6 +119,7 @@ def metadata(
         "schema": SCHEMA,
         "platform": platform_facts.facts(criu),
         "root": tree.root.ns_pid,
+        "uids": privileges.imaged_uids(folder),
         "began": max(0, int(root.began)),
         "shell_job": root.shell_job,
         "stopped_before": [m.ns_pid for m in tree.members if m.pid in tree.stopped_before],

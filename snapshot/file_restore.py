@@ -19,7 +19,7 @@ from pathlib import Path
 from cw_snapshot.snapshot import images
 from cw_snapshot.snapshot.file_records import FileRecord
 from cw_snapshot.snapshot.file_rules import Act, Decision
-from cw_snapshot.snapshot.file_survey import FilesDifferError, redirected, same_prefix
+from cw_snapshot.snapshot.file_survey import FilesDifferError, foreign, redirected, same_prefix
 from cw_snapshot.snapshot.trusted_paths import Held, hold, look
 
 PourFile = Callable[[FileRecord, int], None]
@@ -75,13 +75,13 @@ def _change(decision: Decision, path: Path, pour: PourFile, tag: str) -> Iterato
             yield f"created {path}" + (
                 f" from the first part of {decision.source}" if decision.source else ""
             )
-        case Act.CREATE_EMPTY | Act.KEEP if not os.path.lexists(path):
+        case Act.CREATE_EMPTY | Act.KEEP if decision.creates:
             with suppress(FileExistsError):  # another tree of the job shares it
                 _create(path, replace(record, mtime_ns=0), lambda _: None)
             yield f"created {path}"
         case Act.REWIND:
             saved = _unused(path.with_name(f"{path.name}.cw-tail-{tag}"))
-            with _regular(record.path) as file:
+            with _regular(record.path, record, decision.inode) as file:
                 private = replace(record, mode=0o600, mtime_ns=0)
                 _create(saved, private, partial(_copy, file, record.size, file.stat.st_size))
                 os.truncate(file.path, record.size)
@@ -108,15 +108,17 @@ def _unused(path: Path) -> Path:
 
 
 @contextmanager
-def _regular(path: str) -> Iterator[Held]:
+def _regular(path: str, record: FileRecord, inode: int = 0) -> Iterator[Held]:
+    """Hold a file of the record's owner; with `inode`, the very one that was decided about."""
     with hold(path) as file:
-        if not stat.S_ISREG(file.stat.st_mode):
+        now = file.stat
+        if not stat.S_ISREG(now.st_mode) or foreign(record, now) or inode not in (0, now.st_ino):
             raise FilesDifferError(count=1, evidence=[f"{path}: it was replaced during the restore"])
         yield file
 
 
 def _copy_head(source: str, record: FileRecord, target: int) -> None:
-    with _regular(source) as file:
+    with _regular(source, record) as file:
         _copy(file, 0, record.size, target)
 
 
@@ -132,7 +134,7 @@ def _create_as_it_was(path: Path, record: FileRecord, fill: _Fill, aside: str = 
     try:
         _create(path, record, fill, aside)
     except FileExistsError:
-        with _regular(str(path)) as file:  # another tree of the job may have made it just now
+        with _regular(str(path), record) as file:  # another tree of the job may have made it just now
             if not record.append and (file.stat.st_size != record.size or not same_prefix(record, file)):
                 raise
 

@@ -12,6 +12,7 @@ import shlex
 import stat
 from dataclasses import dataclass
 from enum import Enum
+from typing import Any
 
 from cw_snapshot.snapshot.file_kinds import Kind
 from cw_snapshot.snapshot.file_records import FileRecord
@@ -80,6 +81,7 @@ class FileNow:
     """Of a missing file: so is its folder, which was no temporary one."""
     obstacle: str = ""
     """Why it must not, or can't, be opened."""
+    inode: int = 0
 
     @property
     def other_kind(self) -> str:
@@ -100,6 +102,19 @@ class Decision:
     """The bytes before the snapshot's end could not be compared."""
     source: str = ""
     """The file whose first bytes it is made from, where the snapshot has none."""
+    inode: int = 0
+    """Of the file that was looked at; 0 where there was none."""
+
+    @property
+    def creates(self) -> bool:
+        """Whether root makes a file with the record's owner and mode."""
+        new = (Act.CREATE, Act.CREATE_EMPTY, Act.REWRITE, Act.REDIRECT)
+        return self.act in new or (self.act is Act.KEEP and not self.inode)
+
+    def to_json(self) -> dict[str, Any]:
+        record = self.record
+        made = {"uid": record.uid, "gid": record.gid, "mode": f"{record.mode & _PERMISSIONS:04o}"}
+        return {"path": record.path, "act": self.act.value, "why": self.why, **(made if self.creates else {})}
 
 
 def decide(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind = Kind.PLAIN) -> Decision:

@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.file_evidence import digest, present_name
 from cw_snapshot.snapshot.file_kinds import SQLITE_MAGIC, Kind, kind_of
 from cw_snapshot.snapshot.file_records import FileRecord, by_path, is_volatile, lead
 from cw_snapshot.snapshot.file_rules import Act, Decision, FileNow, FilePolicy, decide
-from cw_snapshot.snapshot.trusted_paths import ROOT, Held, hold
+from cw_snapshot.snapshot.trusted_paths import ROOT, Held, hold, look
 
 
 class FilesDifferError(CwError):
@@ -36,7 +36,7 @@ def observe(record: FileRecord, root: Path = ROOT) -> FileNow:
     """
     try:
         with hold(record.path, root) as file:
-            return _found(record, file)
+            return replace(_found(record, file), inode=file.stat.st_ino)
     except FileNotFoundError:
         return FileNow(False, renamed_to=_renamed_to(record, root), folder_gone=_folder_gone(record.path))
     except OSError as error:
@@ -47,12 +47,26 @@ def _found(record: FileRecord, file: Held) -> FileNow:
     now = file.stat
     if not stat.S_ISREG(now.st_mode):
         return FileNow(True, mode=now.st_mode)
+    if why := foreign(record, now):
+        return FileNow(True, obstacle=why)
     sqlite = False
     if record.writable:
         with suppress(OSError), file.path.open("rb") as content:
             sqlite = content.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
     built = build_id(file.path) if record.build_id else ""
     return FileNow(True, now.st_size, now.st_mode, now.st_mtime_ns, built, same_prefix(record, file), sqlite)
+
+
+def foreign(record: FileRecord, now: os.stat_result) -> str:
+    """Why root must not give the job this file in the place of a record's; else empty."""
+    if not record.ino or (not record.writable and now.st_mode & stat.S_IROTH):
+        return ""  # nothing to compare with, or nothing to gain
+    fresh_log = record.sequential and (now.st_uid, now.st_size, now.st_nlink) == (0, 0, 1)  # by logrotate
+    if now.st_uid != record.uid and not fresh_log:
+        return f"it belongs to uid {now.st_uid}, and belonged to uid {record.uid}"
+    if record.writable and now.st_ino != record.ino and now.st_nlink > 1:
+        return f"it is a hard link to another file now (inode {now.st_ino}, was {record.ino})"
+    return ""
 
 
 def same_prefix(record: FileRecord, file: Held) -> bool | None:
@@ -75,7 +89,7 @@ def _renamed_to(record: FileRecord, root: Path) -> str:
     if record.writable and record.digest and (name := present_name(record, root)):
         with suppress(OSError), hold(name, root) as file:
             whole = stat.S_ISREG(file.stat.st_mode) and file.stat.st_size >= record.size
-            same = whole and same_prefix(record, file)
+            same = whole and not foreign(record, file.stat) and same_prefix(record, file)
             if same or (same is None and record.sequential):  # inode numbers are reused
                 return name
     return ""
@@ -113,12 +127,22 @@ def decide_all(
         decision = decide(
             first, now, policy, Kind.OWN_LOG if first.path == own_log and first.append else kind
         )
-        if decision.act is Act.REDIRECT and redirect_to is not None:
-            target = redirected(first, redirect_to)
-            if os.path.lexists(target):
-                decision = Decision(first, Act.REFUSE, f"{target} exists already; name another DIR")
+        decision = replace(decision, inode=now.inode)
+        if decision.act is Act.REDIRECT and redirect_to and (why := _taken(redirected(first, redirect_to))):
+            decision = Decision(first, Act.REFUSE, f"{why}; name another DIR")
         decisions += [decision, *(replace(decision, record=r) for r in group if r is not first)]
     return decisions
+
+
+def _taken(target: Path) -> str:
+    """Why no file can be made there; else empty."""
+    try:
+        look(target)
+    except FileNotFoundError:
+        return ""
+    except OSError as error:
+        return f"{target} can't be made: {error.strerror}"
+    return f"{target} exists already"
 
 
 def redirected(record: FileRecord, folder: Path) -> Path:

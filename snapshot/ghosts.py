@@ -16,6 +16,7 @@ from pathlib import Path
 
 from cw_snapshot.snapshot import images
 from cw_snapshot.snapshot.file_records import absolute
+from cw_snapshot.snapshot.trusted_paths import hold
 
 _GHOST = 1
 """criu/images/remap-file-path.proto."""
@@ -72,5 +73,5 @@ def _reachable(path: Path) -> Path:
 def remove(ghosts: Iterable[Path]) -> None:
     """Remove what was left of a restore; no restore of these images may be under way."""
     for ghost in ghosts:
-        with suppress(OSError):  # not there, as a rule
-            ghost.unlink()
+        with suppress(OSError), hold(ghost.parent) as folder:  # not there, as a rule
+            os.unlink(ghost.name, dir_fd=folder.fd)

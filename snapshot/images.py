@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import re
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -25,6 +26,7 @@ from cw_snapshot.snapshot.criu_binary import load_pycriu
 
 _COMMON_MAGIC = 0x54564319
 _SERVICE_MAGIC = 0x55105940
+_HEAD_BYTES = 1 << 16
 _U32 = struct.Struct("<I")
 
 # criu/include/image.h and images/mm.proto, vma.proto.
@@ -112,6 +114,16 @@ def load(path: Path, module: str, name: str, *, head: str | None = None) -> list
             raise ImageDamagedError(path=path, why=str(error)) from error
         out.append(entry)
     return out
+
+
+def head(path: Path, module: str, name: str) -> Any:
+    """The first entry of an image that goes on with a blob."""
+    with path.open("rb") as image:
+        payload = next(_payloads(image.read(_HEAD_BYTES), path), b"")
+    try:
+        return message(module, name).FromString(payload)
+    except Exception as error:  # as in load()
+        raise ImageDamagedError(path=path, why=str(error)) from error
 
 
 def is_only_head(path: Path) -> bool:
@@ -223,4 +235,6 @@ def run_id(folder: Path) -> str:
     """What criu called its run when it made the dump; part of the name of its nftables table
     (criu/netfilter.c, nftables_get_table)."""
     (inventory,) = load(folder / "inventory.img", "inventory", "inventory_entry")
+    if not re.fullmatch(r"[\w-]*", str(inventory.dump_criu_run_id), re.ASCII):  # it goes into nft commands
+        raise ImageDamagedError(path=folder / "inventory.img", why="its run id is no UUID")
     return str(inventory.dump_criu_run_id)

@@ -189,5 +189,5 @@ def of_metadata(metadata: Mapping[str, Any]) -> list[Place]:
     for socket in metadata["sockets"]:
         above = str(PurePosixPath(socket["local"]).parent)
         if socket["kind"] == "unix" and is_volatile(above):  # whether criu needs it is not known
-            found.setdefault(above, Place(above, Need.ABOVE, _PRIVATE, uid, made=True))
+            found.setdefault(above, Place(above, Need.ABOVE, uid=uid, made=True))
     return list(found.values())

@@ -6,6 +6,7 @@ Only what the job has evidently made itself is made again, and only in places th
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Iterable, Sequence
@@ -57,7 +58,12 @@ def decide_all(places: Iterable[Place]) -> list[Decision]:
     decisions = []
     for place in places:
         try:
-            act, why = decide(place, look(place.path).st_mode, busy=place.path in listeners)
+            now = look(place.path)
+            act, why = decide(place, now.st_mode, busy=place.path in listeners)
+            if (
+                place.volatile and place.mode and now.st_uid not in (0, place.uid)
+            ):  # anybody can be first there
+                act, why = Act.REFUSE, f"it belongs to uid {now.st_uid}, and belonged to uid {place.uid}"
         except FileNotFoundError:
             act, why = decide(place, None)
         except OSError as error:
@@ -109,6 +115,9 @@ def _make_one(place: Place, parent: int, name: str) -> None:
         flags = os.O_RDONLY | os.O_DIRECTORY
     made = os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
     try:
+        now = os.fstat(made)
+        if now.st_uid != os.geteuid() or not (stat.S_ISFIFO(now.st_mode) or os.listdir(made) == []):
+            raise OSError(errno.ESTALE, "it was replaced while it was made", place.path)
         os.fchown(made, place.uid, place.gid)
         os.fchmod(made, place.mode or 0o700)
     finally:

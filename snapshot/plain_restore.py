@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.snapshot import family_images, images, mended_images, network_lock, procfs
+from cw_snapshot.snapshot import family_images, images, mended_images, network_lock, privileges, procfs
 from cw_snapshot.snapshot.file_io import FileSink
 from cw_snapshot.snapshot.file_records import FileRecord, leading
 from cw_snapshot.snapshot.file_restore import ImageEdit, edit_images
@@ -53,10 +53,11 @@ class PlainRestore:
         """A sink for the pages of a process. It is to be closed."""
         return add_memory(self._folder, ns_pid, data, zeros)
 
-    def finish(self, title: str) -> None:
+    def finish(self, title: str, user: str | None) -> None:
         """Make the images fit a restore without us, and write how it is done.
 
         :param title: says which job, snapshot and node it is.
+        :param user: as in :func:`privileges.owner_of`.
         """
         folder, metadata = self._folder, self._metadata
         grows = {f.path for f in leading(self._files) if f.writable and f.append}
@@ -71,7 +72,11 @@ class PlainRestore:
         table = network_lock.table_name(images.run_id(folder)) if connections else ""
         if table:
             _write(folder / LOCK, network_lock.rules(table, connections).encode(), 0o600)
-        tree = PlainTree(title, metadata, self._files, pipes, pid_floor(used, procfs.pid_max()), table)
+        owner = privileges.owner_of(metadata, user)
+        asked = privileges.of_images(folder, owner)
+        tree = PlainTree(
+            title, metadata, self._files, pipes, pid_floor(used, procfs.pid_max()), table, owner, asked
+        )
         _write(folder / "RESTORE.md", page(tree), 0o600)
         _write(folder / "restore.sh", script(tree), 0o700)
 

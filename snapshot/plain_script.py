@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from cw_snapshot.snapshot import place_evidence
+from cw_snapshot.snapshot import place_evidence, privileges
 from cw_snapshot.snapshot.file_records import FileRecord, leading
 from cw_snapshot.snapshot.place_evidence import Need
 
@@ -36,7 +36,7 @@ if [ -n "${{CRTOOLS_SCRIPT_ACTION:-}}" ]; then
 fi
 
 fail() {{
-    echo "restore.sh: $*" >&2
+    printf 'restore.sh: %s\\n' "$*" >&2
     exit 1
 }}
 
@@ -50,18 +50,40 @@ exec 8>running
 flock --nonblock 8 || fail "the job that was restored here runs still"
 rm -f rebuilt
 
-# unchanged COPY FILE: what the job had open in memory must be as it was, or gone.
-unchanged() {{
-    [ ! -e "$2" ] || cmp -s "$1" "$2" || fail "$2 is not as it was; move it away, then it is made anew"
+# direct PATH: root follows no symbolic link that a user has made.
+direct() {{
+    path=$1
+    while [ -n "$path" ]; do
+        [ ! -L "$path" ] || [ "$(stat -c %u -- "$path")" = 0 ] || fail "$path is a user's symbolic link"
+        path=${{path%/*}}
+    done
 }}
 
-# there COPY MODE OWNER FILE: a file that the job writes to is made if it is gone.
+# trusted WHAT: more than the job's owner may do.
+trusted() {{
+    [ "${{TRUST:-}}" = 1 ] || fail "$1; if you trust whoever wrote this snapshot, set TRUST=1"
+}}
+
+# unchanged COPY FILE: what the snapshot carries must be as it was, or gone.
+unchanged() {{
+    [ ! -e "$2" ] || cmp -s -- "$1" "$2" || fail "$2 is not as it was; move it away, then it is made anew"
+}}
+
+# folder MODE OWNER PATH: a temporary folder of the job is made if it is gone.
+folder() {{
+    [ -e "$3" ] || {{ mkdir -p -m "$1" -- "$3" && chown -h -- "$2" "$3"; }}
+}}
+
+# there COPY MODE OWNER FILE: so is a file that the snapshot carries or the job appends to.
 there() {{
     [ ! -e "$4" ] || return 0
-    mkdir -p "$(dirname "$4")"
-    (umask 077 && cp --sparse=always "$1" "$4")
-    chown "$3" "$4" && chmod "$2" "$4"
-    echo "restore.sh: made $4" >&2
+    mkdir -p -- "${{4%/*}}/"
+    (
+        umask 077 && set -C && exec 7>"$4" && [ -f /proc/self/fd/7 ] &&
+            cp --sparse=always -- "$1" /proc/self/fd/7 &&
+            chown -- "$3" /proc/self/fd/7 && chmod -- "$2" /proc/self/fd/7
+    )
+    printf 'restore.sh: made %s\\n' "$4" >&2
 }}
 
 {files}
@@ -96,7 +118,7 @@ _PAGE = """\
 # {title}
 
 The images of criu {criu} are in this folder, with all memory in them. Whoever can read them reads the job's
-keys, tokens and data.
+keys, tokens and data. Whoever can write them runs code as root when they are restored.
 
     ./restore.sh
 
@@ -131,6 +153,10 @@ class PlainTree:
     pid_floor: int
     table: str
     """The nft table that keeps its connections silent until they are all there; empty without any."""
+    owner: int
+    """Uid of the job's recorded owner."""
+    privileges: Sequence[str]
+    """What the images ask for beyond the owner's rights."""
 
 
 def script(tree: PlainTree) -> bytes:
@@ -140,8 +166,8 @@ def script(tree: PlainTree) -> bytes:
     if tree.metadata["shell_job"]:
         options.append("--shell-job")
     text = _SCRIPT.format(
-        title=tree.title,
-        files="".join(f"{line}\n" for line in _file_lines(tree.files)),
+        title=" ".join(tree.title.split()),
+        files="".join(f"{line}\n" for line in _file_lines(tree)),
         lock=f"# What the job's connections send before both ends exist would break them.\nnft -f {LOCK}\n"
         if tree.table
         else "",
@@ -152,17 +178,28 @@ def script(tree: PlainTree) -> bytes:
     return os.fsencode(text)
 
 
-def _file_lines(files: Sequence[FileRecord]) -> list[str]:
-    unchanged, there = [], []
-    for record in leading(files):
+def _file_lines(tree: PlainTree) -> list[str]:
+    """All checks, then all changes. Every word is quoted."""
+    files, places = leading(tree.files), place_evidence.of_metadata(tree.metadata)
+    checks = [shlex.join(["trusted", line]) for line in tree.privileges]
+    paths = [record.path for record in files] + [place.path for place in places]
+    checks += [shlex.join(["direct", path]) for path in paths]
+    changes = [
+        shlex.join(["folder", f"{p.mode & _PERMISSIONS or 0o700:o}", f"{p.uid}:{p.gid}", p.path])
+        for p in places
+        if p.need in (Need.FOLDER, Need.ABOVE) and p.volatile and p.made
+    ]
+    for record in files:
         grows = record.writable and record.append
-        path = shlex.quote(record.path)
-        copy = shlex.quote(f"{CARRIED}/{carried_name(record)}") if record.carried else "/dev/null"
+        copy = f"{CARRIED}/{carried_name(record)}" if record.carried else "/dev/null"
         if record.carried and not grows:
-            unchanged.append(f"unchanged {copy} {path}")
+            checks.append(shlex.join(["unchanged", copy, record.path]))
         if record.carried or grows:
-            there.append(f"there {copy} {record.mode & _PERMISSIONS:o} {record.uid}:{record.gid} {path}")
-    return unchanged + there
+            asked = privileges.of_files([record], tree.owner)
+            checks += [f"[ -e {shlex.quote(record.path)} ] || trusted {shlex.quote(line)}" for line in asked]
+            mode, owner = f"{record.mode & _PERMISSIONS:o}", f"{record.uid}:{record.gid}"
+            changes.append(shlex.join(["there", copy, mode, owner, record.path]))
+    return checks + changes
 
 
 def carried_name(record: FileRecord) -> str:

@@ -36,6 +36,7 @@ from cw_snapshot.snapshot import (
     place_evidence,
     place_restore,
     platform_facts,
+    privileges,
     procfs,
     tree,
 )
@@ -53,6 +54,7 @@ from cw_snapshot.snapshot.findings import Finding, refusals, together
 from cw_snapshot.snapshot.guard import Guard
 from cw_snapshot.snapshot.launch import OFFERED_STDIO, Launched, host_pid, launch_restorer
 from cw_snapshot.snapshot.memory import Kept, ProcessSink
+from cw_snapshot.snapshot.opened_files import OpenedFiles
 from cw_snapshot.snapshot.phases import RestoreLimits
 from cw_snapshot.snapshot.skeleton import (
     append_to_log,
@@ -98,6 +100,8 @@ class NodeRestore:
     :param status: file that cw-init writes when the job has ended.
     :param addresses: what the addresses of the earlier allocation are now.
     :param until: pid of a process with whose end the job is killed.
+    :param user: as in :func:`privileges.owner_of`.
+    :param trust: grant whatever uids, capabilities and modes the snapshot asks for.
 
     `name`, `log`, `status` and `limits` may be left out for a plan only.
     """
@@ -115,9 +119,15 @@ class NodeRestore:
         log_level: int = LOG_LEVEL,
         addresses: AddressMap | None = None,
         until: int | None = None,
+        user: str | None = None,
+        trust: bool = False,
     ) -> None:
         self._metadata = metadata
         self._until = until
+        self._user = user
+        self._trust = trust
+        self._pids: dict[int, int] = {}
+        """As we see them, by the pids in the images."""
         self._addresses = addresses or AddressMap({})
         self._criu = criu
         self._name = name
@@ -153,6 +163,15 @@ class NodeRestore:
         """criu's log, until :meth:`end`."""
         return self._images / "restore.log" if self._work is not None else None
 
+    @property
+    def owner(self) -> int:
+        """The uid of the job's recorded owner."""
+        return privileges.owner_of(self._metadata, self._user)
+
+    def _need_trust(self, lines: Sequence[str]) -> None:
+        if lines and not self._trust:
+            raise privileges.NotTrustedError(owner=self.owner, evidence=sorted(set(lines)))
+
     def plan(
         self, policy: FilePolicy, redirect_to: Path | None = None
     ) -> tuple[list[Finding], list[Decision]]:
@@ -173,6 +192,8 @@ class NodeRestore:
         self._place_decisions = place_restore.decide_all(self._places)
         decisions = [*self._decisions, *self._place_decisions]
         refuse_if_needed(decisions)
+        made = [d.record for d in self._decisions if d.creates]
+        self._need_trust(privileges.of_plan(self._metadata, made, self.owner))
         return findings, decisions
 
     def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
@@ -195,6 +216,7 @@ class NodeRestore:
         """Put the job's files right and make the images fit them."""
         for sink in self._image_sinks:
             sink.close()
+        self._need_trust(privileges.of_images(self._images, self.owner))
         self._ghosts = ghosts.names(self._images)
         ghosts.remove(self._ghosts)  # of a restore that was killed
         place_restore.make(self._places, self._place_decisions, self.notes)
@@ -209,6 +231,7 @@ class NodeRestore:
 
     def skeleton(self) -> None:
         """Let criu rebuild the tree and hold it at post-restore."""
+        opened = OpenedFiles(self._images, self._files)
         pipes = outside_pipes(self._images, self._metadata["stdio"])
         outputs = {pipe for pipe, fd in pipes.items() if fd}
         self.uses_log = bool(outputs)
@@ -248,6 +271,9 @@ class NodeRestore:
             options.inherit_fd.add(key=pipe, fd=OFFERED_STDIO + fd)
         self._session.request("RESTORE", options)
         self._session.until("post-restore", self._limits.skeleton)
+        restored = tree.find(host_pid(self.launched.init, tasks[0].ns_pid))
+        self._pids = {m.ns_pid: m.pid for m in restored.members}
+        opened.check(self._pids)
 
     def unlock(self) -> None:
         """Let the connections speak. Called when the other ends exist, and at once, for as long as they are
@@ -257,16 +283,12 @@ class NodeRestore:
 
     def sinks(self) -> dict[str, ProcessSink]:
         """Where the pages of each process go, by stream name."""
-        assert self.launched is not None
-        tasks = images.tasks(self._images)
-        restored = tree.find(host_pid(self.launched.init, tasks[0].ns_pid))
-        pids = {m.ns_pid: m.pid for m in restored.members}
         made = {}
-        for task in tasks:
+        for task in images.tasks(self._images):
             if images.has_memory(self._images, task.ns_pid):
                 kept = [Kept(start, size) for start, size in rseq_areas(self._images, task)]
                 mappings = images.vmas(self._images, task.ns_pid)
-                sink = ProcessSink(pids[task.ns_pid], mappings, kept)
+                sink = ProcessSink(self._pids[task.ns_pid], mappings, kept)
                 made[f"pages/{task.ns_pid}"] = sink
         self._sinks = list(made.values())
         return made

@@ -7,7 +7,14 @@ from collections.abc import Callable, Collection
 from datetime import timedelta
 from pathlib import Path
 
-from cw_snapshot.snapshot import file_evidence, file_records, linked_files, place_evidence, restorability
+from cw_snapshot.snapshot import (
+    file_evidence,
+    file_records,
+    linked_files,
+    place_evidence,
+    privileges,
+    restorability,
+)
 from cw_snapshot.snapshot.carried_files import CarriedBytes
 from cw_snapshot.snapshot.describe import RootFacts
 from cw_snapshot.snapshot.file_survey import outputs_of
@@ -25,6 +32,7 @@ class TakenFiles:
         self._root = root
         self._goes_on = goes_on
         self._evidence = file_evidence.StopEvidence([], {})
+        self._privileges: list[Finding] = []
         self.records: list[file_records.FileRecord] = []
         self.places: list[place_evidence.Place] = []
 
@@ -40,10 +48,14 @@ class TakenFiles:
         needed = place_evidence.temporary(job.tmpdir, self._root, job.began, job.uid)
         needed += place_evidence.imaged(images)
         self.places = place_evidence.read(needed, self._root, job.began, self._evidence.records)
+        outputs = outputs_of(job.stdio)
+        carried = [r for r in self._evidence.records if r.carried and r.path not in outputs]
+        self._privileges = privileges.findings(images, carried, job.uid)
         return self._evidence.carried
 
     def complete(self, job: RootFacts) -> list[Finding]:
         """Finish :attr:`records`. Returns what would stand in the way of a restore."""
         self.records = file_evidence.after_go(self._evidence, self._root)
         outputs = outputs_of(job.stdio)
-        return restorability.findings(self.records, self.places, self._root, outputs, goes_on=self._goes_on)
+        found = restorability.findings(self.records, self.places, self._root, outputs, goes_on=self._goes_on)
+        return found + self._privileges

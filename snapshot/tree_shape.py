@@ -24,6 +24,10 @@ def _number(found: object) -> bool:
     return type(found) is int and 0 <= found <= _LARGEST
 
 
+def _id(found: object) -> bool:
+    return type(found) is int and 0 <= found < (1 << 32) - 1
+
+
 def _integer(found: object) -> bool:
     """criu writes some negative numbers as large ones."""
     return type(found) is int and -_LARGEST <= found <= 2 * _LARGEST + 1
@@ -64,14 +68,15 @@ _PLACE: dict[str, Shape] = {
     "path": _path,
     "need": lambda found: found in list(Need),
     "made": _flag,
-    "*": _number,
+    **dict.fromkeys(("mode?", "uid?", "gid?", "entries?"), _id),
 }
-_FILE |= {"size": _number, "mtime_ns": _time}
+_FILE |= {"path": _path, "size": _number, "mtime_ns": _time, "uid?": _id, "gid?": _id, "mode": _id}
 
 _TREE: Shape = {
     "schema": lambda found: found == SCHEMA,
     "platform": {"machine": _text, "kernel": _text, "criu": _version, "instructions": [_text], "*": _text},
     "root": _number,
+    "uids?": [_id],
     "began?": _number,
     "shell_job": _flag,
     "stopped_before": [_number],
@@ -85,10 +90,10 @@ _TREE: Shape = {
         }
     ],
     "files": [_FILE],
-    "directories": [_text],
+    "directories": [_path],
     "places?": [_PLACE],
     "sockets": [{"kind": _text, "state": _text, "local": _text, "remote": _text}],
-    "stdio": {"*": _text},
+    "stdio": dict.fromkeys(("0?", "1?", "2?"), _text),
     "gpu?": {
         "processes": [{"pid": _number, "thread": _number}],
         "gpus": [{"uuid": _text, "name": _text, "total": _number}],

@@ -11,7 +11,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +19,7 @@ from pathlib import Path
 ROOT = Path("/")
 _HOLD = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 """Opens nothing: no FIFO blocks, no device acts (open(2))."""
+_OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _MOST_LINKS = 40
 """As the kernel's MAXSYMLINKS."""
 
@@ -37,6 +38,13 @@ class Held:
 
     fd: int
     stat: os.stat_result
+    above: Sequence[int]
+    """Descriptors of the folders on the way."""
+
+    @property
+    def exposed(self) -> bool:
+        """Whether somebody but root can write one of these folders."""
+        return any(seen.st_uid or seen.st_mode & _OTHERS_WRITE for seen in map(os.fstat, self.above))
 
     @property
     def path(self) -> Path:
@@ -55,7 +63,7 @@ def hold(path: str | Path, root: Path = ROOT, *, make: int | None = None) -> Ite
     fds = [os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)]
     try:
         _walk(fds, os.fspath(path), make)
-        yield Held(fds[-1], os.fstat(fds[-1]))
+        yield Held(fds[-1], os.fstat(fds[-1]), fds[:-1])
     finally:
         for fd in fds:
             os.close(fd)
@@ -108,11 +116,15 @@ def _open(name: str, folder: int, make: int | None) -> int:
         if make is None:
             raise
         with suppress(FileExistsError):
-            os.mkdir(name, make, dir_fd=folder)
+            mask = os.umask(0o022)  # a chmod afterwards could hit something else
+            try:
+                os.mkdir(name, make, dir_fd=folder)
+            finally:
+                os.umask(mask)
     return os.open(name, _HOLD, dir_fd=folder)
 
 
 def _is_ours(link: os.stat_result, folder: os.stat_result) -> bool:
     """Whether nobody but root, or we, can have put a link where it is."""
-    closed = not folder.st_mode & (stat.S_IWGRP | stat.S_IWOTH) or folder.st_mode & stat.S_ISVTX
+    closed = not folder.st_mode & _OTHERS_WRITE or folder.st_mode & stat.S_ISVTX
     return {link.st_uid, folder.st_uid} <= {0, os.geteuid()} and bool(closed)

@@ -220,7 +220,7 @@ class BeginTake(_message.Message):
     def __init__(self, root: _Optional[int] = ..., stop: bool = ..., force: bool = ..., compression: _Optional[str] = ..., gpu: bool = ..., plan_only: bool = ...) -> None: ...
 
 class BeginRestore(_message.Message):
-    __slots__ = ("manifest", "manifest_size", "snapshot", "incarnation", "record", "own_addresses", "peer_addresses", "endpoints", "files", "redirect_to", "plan_only", "former_addresses")
+    __slots__ = ("manifest", "manifest_size", "snapshot", "incarnation", "record", "own_addresses", "peer_addresses", "endpoints", "files", "redirect_to", "plan_only", "former_addresses", "trust")
     class OwnAddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -261,6 +261,7 @@ class BeginRestore(_message.Message):
     REDIRECT_TO_FIELD_NUMBER: _ClassVar[int]
     PLAN_ONLY_FIELD_NUMBER: _ClassVar[int]
     FORMER_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    TRUST_FIELD_NUMBER: _ClassVar[int]
     manifest: str
     manifest_size: int
     snapshot: str
@@ -273,7 +274,8 @@ class BeginRestore(_message.Message):
     redirect_to: str
     plan_only: bool
     former_addresses: _containers.ScalarMap[str, str]
-    def __init__(self, manifest: _Optional[str] = ..., manifest_size: _Optional[int] = ..., snapshot: _Optional[str] = ..., incarnation: _Optional[int] = ..., record: _Optional[str] = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., files: _Optional[str] = ..., redirect_to: _Optional[str] = ..., plan_only: bool = ..., former_addresses: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    trust: bool
+    def __init__(self, manifest: _Optional[str] = ..., manifest_size: _Optional[int] = ..., snapshot: _Optional[str] = ..., incarnation: _Optional[int] = ..., record: _Optional[str] = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., files: _Optional[str] = ..., redirect_to: _Optional[str] = ..., plan_only: bool = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., trust: bool = ...) -> None: ...
 
 class Command(_message.Message):
     __slots__ = ("epoch", "phase")
