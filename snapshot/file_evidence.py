@@ -23,6 +23,7 @@ from blake3 import blake3
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.carried_files import CarriedBytes, tmpfs_devices
+from cw_snapshot.snapshot.file_kinds import draft_kind
 from cw_snapshot.snapshot.file_records import FileRecord, by_path, is_volatile, lead, leading
 from cw_snapshot.snapshot.trusted_paths import Held, hold, look
 
@@ -210,16 +211,17 @@ def soon_after(
                 if _unchanged(record, file):
                     groups[record.path] = _carry(groups[record.path], data, carried)
     for record in leading(_all(groups)):
-        if record.sequential and not record.carried and (samples := _samples(record, root)):
-            groups[record.path] = [replace(r, digest=samples, sampled=True) for r in groups[record.path]]
+        sampled = not draft_kind(record)  # two checkpoints may differ in a few bytes
+        if record.sequential and not record.carried and (content := _digest_of_head(record, root, sampled)):
+            groups[record.path] = [replace(r, digest=content, sampled=sampled) for r in groups[record.path]]
     return StopEvidence(_all(groups), carried)
 
 
-def _samples(record: FileRecord, root: Path) -> str:
-    """Of what a growing file had at the stop. They tell it from a later file of the same name."""
+def _digest_of_head(record: FileRecord, root: Path, sampled: bool) -> str:
+    """Of what a growing file had at the stop, to tell it from a later file of the same name."""
     with suppress(OSError), hold(present_name(record, root) or record.path, root) as file:
         if _is_same(record, file):
-            return digest(file.path, record.size, sampled=True)
+            return digest(file.path, record.size, sampled=sampled)
     return ""
 
 
@@ -243,7 +245,7 @@ def after_go(evidence: StopEvidence, root: Path) -> list[FileRecord]:
         content, sampled = "", not record.carried and record.size > _FULL_DIGEST_BYTES
         if record.carried:
             content = evidence.carried[record.carried].digest()
-        elif not record.build_id and record.times_tell:
+        elif not record.build_id and record.times_tell and (record.sampled or not record.digest):
             content = _digest_if_unchanged(record, root, sampled=sampled)
         if content:
             groups[path] = [replace(r, digest=content, sampled=sampled) for r in group]

@@ -16,12 +16,21 @@ from cw_snapshot.snapshot.file_records import FileRecord
 SQLITE_MAGIC = b"SQLite format 3\0"
 _SQLITE_COMPANIONS = ("-wal", "-shm", "-journal")
 _DATABASE = re.compile(
-    r"""\.(db|sqlite3?|duckdb|mdb|ibd|wt|wal|aof)$      # also LMDB, InnoDB, WiredTiger, Redis
-    | /pg_(wal|xact)/[0-9A-F]+$ | /base/\d+/\d+[\w.]*$  # PostgreSQL
-    | /0\d{5,}\.log$ | /MANIFEST-\d+$                   # LevelDB, RocksDB, Kafka""",
+    r"""\.(db|sqlite3?|duckdb|mdb|ibd|wt|wal|aof)$  # also LMDB, InnoDB, WiredTiger, Redis
+    | /pg_(wal|xact)/[0-9A-F]+$ | /base/\d+/\d{3,}(_fsm|_vm|\.\d+)?$  # PostgreSQL
+    | /MANIFEST-\d+$  # LevelDB, RocksDB""",
     re.VERBOSE,
 )
-_DRAFT = re.compile(r"^\.?tmp|\.(tmp|temp|part|partial|incomplete)\b|[_-]tmp$", re.IGNORECASE)
+_LEVELDB_LOG = re.compile(r"\d+\.log")
+_UNFINISHED = r"\.(tmp|temp|part|partial|incomplete)"
+_DRAFT = re.compile(rf"^\.?tmp|{_UNFINISHED}\b|[_-]tmp$", re.IGNORECASE)
+_APPENDED_DRAFT = re.compile(rf"{_UNFINISHED}$", re.IGNORECASE)
+"""Downloads that can be resumed."""
+_DRAFT_FOLDER = re.compile(
+    rf".{_UNFINISHED}$|[_-]tmp([_-]\d+)?$|^\.?te?mp(-|[_.].*(ckpt|checkpoint|step|epoch))", re.IGNORECASE
+)
+_PRINTED = re.compile(r"(\.(txt|out|output|[oe]?\d*))?")
+"""Suffixes of a stdout that is no data file."""
 _LOG = re.compile(r"(^|[._-])(log|stdout|stderr)(\.txt|\.\d+)?$|\.err$|\.tfevents\.", re.IGNORECASE)
 
 
@@ -33,6 +42,8 @@ class Kind(Enum):
     """The job never reads it back."""
     DRAFT = auto()
     """Written under a temporary name, to be renamed over a good file: it must be exact to the byte."""
+    IN_DRAFT_FOLDER = auto()
+    """The same of its folder: it must also fit the files there that the job has closed."""
     DATABASE = auto()
     """Part of a structure that the job also caches in memory, and that may span files it has closed."""
     IDLE_SQLITE = auto()
@@ -57,8 +68,22 @@ def kind_of(record: FileRecord, *, paths: Collection[str], outputs: Collection[s
             return Kind.IDLE_SQLITE
         if path not in outputs and _DATABASE.search(path):
             return Kind.DATABASE
-    if record.sequential and _LOG.search(name):
+        manifest = f"{path.removesuffix(name)}MANIFEST-"
+        if _LEVELDB_LOG.fullmatch(name) and any(other.startswith(manifest) for other in paths):
+            return Kind.DATABASE
+    printed = path in outputs and _PRINTED.fullmatch(PurePosixPath(name).suffix)
+    if record.sequential and (printed or _LOG.search(name)):
         return Kind.LOG
-    if record.sequential and path in outputs and (record.append or not _DRAFT.search(name)):
-        return Kind.LOG
-    return Kind.DRAFT if _DRAFT.search(name) and not record.mapped else Kind.PLAIN
+    return draft_kind(record) or Kind.PLAIN
+
+
+def draft_kind(record: FileRecord) -> Kind | None:
+    """DRAFT or IN_DRAFT_FOLDER, if a written file is named like one."""
+    *folders, name = PurePosixPath(record.path).parts
+    if record.mapped:
+        return None
+    if record.append:
+        return Kind.DRAFT if _APPENDED_DRAFT.search(name) else None
+    if any(map(_DRAFT_FOLDER.search, folders[-2:])):
+        return Kind.IN_DRAFT_FOLDER
+    return Kind.DRAFT if _DRAFT.search(name) else None

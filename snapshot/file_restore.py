@@ -24,6 +24,8 @@ from cw_snapshot.snapshot.trusted_paths import Held, hold, look
 
 PourFile = Callable[[FileRecord, int], None]
 """Writes the bytes of a carried file from the snapshot to the descriptor of a new file."""
+_LONGEST_STEM = 200
+"""Bytes; leaves room for a suffix within NAME_MAX."""
 _Fill = Callable[[int], None]
 
 
@@ -80,7 +82,7 @@ def _change(decision: Decision, path: Path, pour: PourFile, tag: str) -> Iterato
                 _create(path, replace(record, mtime_ns=0), lambda _: None)
             yield f"created {path}"
         case Act.REWIND:
-            saved = _unused(path.with_name(f"{path.name}.cw-tail-{tag}"))
+            saved = _unused(path, f".cw-tail-{tag}")
             with _regular(record.path, record, decision.inode) as file:
                 private = replace(record, mode=0o600, mtime_ns=0)
                 _create(saved, private, partial(_copy, file, record.size, file.stat.st_size))
@@ -88,7 +90,7 @@ def _change(decision: Decision, path: Path, pour: PourFile, tag: str) -> Iterato
             yield f"cut {path} back to {record.size} bytes, the tail is in {saved}"
         case Act.REWRITE:
             # A new file: a stranger that has the old one mapped must not see it change.
-            saved = _unused(path.with_name(f"{path.name}.cw-{tag}"))
+            saved = _unused(path, f".cw-{tag}")
             _create_as_it_was(path, record, fill, aside=saved.name)
             yield f"rewrote {path}, its former content is in {saved}"
         case Act.REDIRECT:
@@ -98,8 +100,9 @@ def _change(decision: Decision, path: Path, pour: PourFile, tag: str) -> Iterato
         yield f"{record.path}: its first {record.size} bytes could not be fully compared with the snapshot"
 
 
-def _unused(path: Path) -> Path:
-    """`path`, or with a number behind it when there is such a file: nothing saved is overwritten."""
+def _unused(beside: Path, suffix: str) -> Path:
+    """A name with a suffix, and a number when there is such a file: nothing saved is overwritten."""
+    path = beside.with_name(os.fsdecode(os.fsencode(beside.name)[:_LONGEST_STEM]) + suffix)
     number, found = 1, path
     while os.path.lexists(found):
         number += 1

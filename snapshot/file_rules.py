@@ -15,7 +15,7 @@ from enum import Enum
 from typing import Any
 
 from cw_snapshot.snapshot.file_kinds import Kind
-from cw_snapshot.snapshot.file_records import FileRecord
+from cw_snapshot.snapshot.file_records import FileRecord, is_volatile
 
 _PERMISSIONS = 0o7777
 _KINDS = {
@@ -56,6 +56,8 @@ class Act(Enum):
     REFUSE = "refuse"
 
 
+_DRAFTS = (Kind.DRAFT, Kind.IN_DRAFT_FOLDER)
+_OTHER_FOLDER = "the files that the job had closed in its folder may be gone too: restore another snapshot"
 _REWINDING = {
     Act.REWIND: "cuts it back and saves the tail beside it",
     Act.REWRITE: "puts the snapshot's copy there and saves this one beside it",
@@ -79,6 +81,8 @@ class FileNow:
     """Of a missing file: the path of its inode now, if that still begins as the snapshot knows it."""
     folder_gone: bool = False
     """Of a missing file: so is its folder, which was no temporary one."""
+    folder_newer: bool = False
+    """Its folder was made after the snapshot's file was last written, so it is another folder."""
     obstacle: str = ""
     """Why it must not, or can't, be opened."""
     inode: int = 0
@@ -179,22 +183,27 @@ def _begin_anew(record: FileRecord) -> Decision:
 
 
 def _missing(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind) -> Decision:
-    anew = policy is FilePolicy.KEEP and kind is Kind.PLAIN and record.writable and not record.mapped
-    if now.folder_gone and not anew and (kind is not Kind.LOG or policy is FilePolicy.REFUSE):
-        # The job may have closed other files there: it would rename half a checkpoint into place.
-        return Decision(record, Act.REFUSE, "it does not exist, and neither does its folder")
-    if kind is Kind.LOG and (now.renamed_to or not record.carried):
+    if kind is Kind.LOG and (now.renamed_to or now.folder_gone or not record.carried):
+        if policy is FilePolicy.REFUSE and (now.folder_gone or not record.append):
+            return Decision(record, Act.REFUSE, "it does not exist; `--files rewind` begins this log anew")
         return _begin_anew(record)
+    if now.folder_gone:
+        return Decision(record, Act.REFUSE, "it does not exist, and neither does its folder")
+    other_folder = now.folder_newer and not (kind is Kind.LOG or record.append or is_volatile(record.path))
+    if kind is Kind.IN_DRAFT_FOLDER or (other_folder and policy is not FilePolicy.KEEP):
+        return Decision(record, Act.REFUSE, f"it does not exist; {_OTHER_FOLDER}")
     if record.carried:
         return Decision(record, Act.CREATE, "it is gone")
     if now.renamed_to and kind in (Kind.PLAIN, Kind.DRAFT):
         why = f"it was renamed to {now.renamed_to}, which stays as it is"
-        return Decision(record, Act.CREATE, why, record.sampled, now.renamed_to)
-    return _begin_anew(record) if anew else Decision(record, Act.REFUSE, "it does not exist")
+        return Decision(record, Act.CREATE, why, source=now.renamed_to)
+    if policy is FilePolicy.KEEP and kind is Kind.PLAIN and record.writable and not record.mapped:
+        return _begin_anew(record)
+    return Decision(record, Act.REFUSE, "it does not exist")
 
 
 def _changed(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind, why: str) -> Decision:
-    if policy is FilePolicy.KEEP and kind not in (Kind.DATABASE, Kind.DRAFT):
+    if policy is FilePolicy.KEEP and kind not in (Kind.DATABASE, *_DRAFTS):
         return Decision(record, Act.KEEP, why)
     if kind in (Kind.DATABASE, Kind.IDLE_SQLITE):
         why += "; it belongs to a database, which no longer fits the job's memory: start the job anew"
@@ -206,11 +215,16 @@ def _changed(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind, w
 
 
 def _rewind(record: FileRecord, now: FileNow, kind: Kind, why: str) -> Decision:
+    if kind is Kind.IN_DRAFT_FOLDER and (now.folder_newer or now.inode != record.ino or not now.same_prefix):
+        return Decision(record, Act.REFUSE, f"{why}; {_OTHER_FOLDER}")
+    sure = now.same_prefix or not (record.carried or kind in _DRAFTS)
     # Cutting a mapped file would reach into the mappings of strangers.
-    if _only_grew(record, now) and not (record.carried and (record.mapped or now.same_prefix is None)):
+    if _only_grew(record, now) and sure and not (record.carried and record.mapped):
         return Decision(record, Act.REWIND, why, unproven=now.same_prefix is None)
     if kind is Kind.LOG:  # rotated
         return Decision(record, Act.KEEP, why)
+    if now.folder_newer and not record.path.startswith("/dev/shm/"):
+        return Decision(record, Act.REFUSE, f"{why}; {_OTHER_FOLDER}")
     if record.carried:
         return Decision(record, Act.REWRITE, why)
     return Decision(record, Act.REFUSE, f"{why}; the snapshot has no copy of what was overwritten")

@@ -14,8 +14,9 @@ from cw_snapshot.snapshot.build_ids import build_id
 from cw_snapshot.snapshot.carried_files import on_tmpfs
 from cw_snapshot.snapshot.file_evidence import digest, present_name
 from cw_snapshot.snapshot.file_kinds import SQLITE_MAGIC, Kind, kind_of
-from cw_snapshot.snapshot.file_records import FileRecord, by_path, is_volatile, lead
+from cw_snapshot.snapshot.file_records import FileRecord, by_path, is_volatile, lead, under
 from cw_snapshot.snapshot.file_rules import Act, Decision, FileNow, FilePolicy, decide
+from cw_snapshot.snapshot.place_evidence import born
 from cw_snapshot.snapshot.trusted_paths import ROOT, Held, hold, look
 
 
@@ -34,6 +35,13 @@ def observe(record: FileRecord, root: Path = ROOT) -> FileNow:
 
     :param root: the job's file system root as we reach it.
     """
+    now = _observe(record, root)
+    if record.sequential and (made := born(under(root, record.path).parent)):
+        return replace(now, folder_newer=made > record.mtime_ns / 1e9)
+    return now
+
+
+def _observe(record: FileRecord, root: Path) -> FileNow:
     try:
         with hold(record.path, root) as file:
             return replace(_found(record, file), inode=file.stat.st_ino)
@@ -88,9 +96,8 @@ def same_prefix(record: FileRecord, file: Held) -> bool | None:
 def _renamed_to(record: FileRecord, root: Path) -> str:
     if record.writable and record.digest and (name := present_name(record, root)):
         with suppress(OSError), hold(name, root) as file:
-            whole = stat.S_ISREG(file.stat.st_mode) and file.stat.st_size >= record.size
-            same = whole and not foreign(record, file.stat) and same_prefix(record, file)
-            if same or (same is None and record.sequential):  # inode numbers are reused
+            own = stat.S_ISREG(file.stat.st_mode) and not foreign(record, file.stat)
+            if own and same_prefix(record, file):  # inode numbers are reused
                 return name
     return ""
 

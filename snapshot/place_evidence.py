@@ -111,9 +111,9 @@ def temporary(tmpdir: str, root: Path, began: float, uid: int) -> list[Place]:
     with suppress(OSError), hold(top, root) as folder:
         for path in folder.path.glob("tmp*") if is_volatile(f"{top}/") else ():
             with suppress(OSError):
-                seen, born = path.lstat(), _born(path) or 0
-                if (seen.st_mode, seen.st_uid) == (stat.S_IFDIR | _PRIVATE, uid) and born >= began:
-                    found.append((born, f"{top}/{path.name}"))
+                seen, made = path.lstat(), born(path) or 0
+                if (seen.st_mode, seen.st_uid) == (stat.S_IFDIR | _PRIVATE, uid) and made >= began:
+                    found.append((made, f"{top}/{path.name}"))
     return [Place(path, Need.ABOVE, _PRIVATE, uid, made=True) for _, path in sorted(found)[:_MOST_TEMPORARY]]
 
 
@@ -134,6 +134,9 @@ def read(places: Iterable[Place], root: Path, began: float, files: Sequence[File
                 found.setdefault(parent, Place(parent, Need.ABOVE, _PRIVATE, one.uid, one.gid, made=True))
     kept.update(found)
     known = (_seen(place, root, began, kept) for place in found.values())
+    # A folder that the job is filling may be a checkpoint: half of it must not replace a whole one.
+    filled = {str(PurePosixPath(r.path).parent) for r in files if r.sequential and not r.append}
+    known = (replace(p, made=False) if p.entries and p.path in filled else p for p in known)
     return sorted(known, key=lambda place: place.path)
 
 
@@ -146,7 +149,7 @@ def _seen(place: Place, root: Path, began: float, kept: Collection[str]) -> Plac
     place = replace(place, mode=stat.S_IMODE(now.st_mode), uid=now.st_uid, gid=now.st_gid)
     if not place.volatile or place.need in (Need.FIFO, Need.SOCKET):
         return replace(place, made=place.need is not Need.FOLDER)
-    own = (_born(path) or 0) >= began
+    own = (born(path) or 0) >= began
     if place.need is Need.ABOVE and not own:
         return place  # the rest of it is not the job's
     entries = sum(1 for _ in _content(path, place.path, kept))
@@ -170,7 +173,7 @@ _BIRTH = struct.Struct("=I76xqI")
 """struct statx (linux/stat.h): what is known, and stx_btime."""
 
 
-def _born(path: Path) -> float | None:
+def born(path: Path) -> float | None:
     """When a file was made, in seconds since 1970; None where the file system does not tell."""
     buffer = ctypes.create_string_buffer(256)
     name = os.fsencode(path)

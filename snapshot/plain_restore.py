@@ -19,6 +19,7 @@ from cw_snapshot.snapshot.skeleton import (
     forget_death_signal,
     outside_pipes,
     pid_floor,
+    used_pids,
 )
 
 
@@ -67,7 +68,7 @@ class PlainRestore:
         come_back_running(folder, metadata["stopped_before"])
         pipes = outside_pipes(folder, metadata["stdio"])
         append_to_log(folder, {pipe for pipe, fd in pipes.items() if fd})
-        used = {pid for t in images.tasks(folder) for pid in (t.ns_pid, t.pgid, t.sid, *t.threads)}
+        used = used_pids(folder)
         connections = list(network_lock.connections(folder))
         table = network_lock.table_name(images.run_id(folder)) if connections else ""
         if table:

@@ -42,9 +42,8 @@ _WARNINGS = {
         "put the file back as it was, or take again when nothing else changes it",
     ),
     "volatile-files": (
-        "the snapshot lacks files of the job in /tmp, /run or /dev/shm, which no other node has and a reboot "
-        "removes",
-        "keep them on a shared file system, or copy them there before a restore",
+        "the snapshot lacks files in /tmp, /run or /dev/shm, which no other node has and a reboot removes",
+        "if the job needs them, keep them on a shared file system or copy them before a restore",
     ),
     "database": (
         "the job has a database open: a restore is refused once the database has changed",
@@ -54,9 +53,13 @@ _WARNINGS = {
         "the job can overwrite a file that is too large to carry: once it has, no restore can rewind it",
         "take it with --stop",
     ),
+    "large-output": (
+        "the job is writing a file that is too large to carry: a restore needs it at this path",
+        "if the job will move or replace it, take again afterwards",
+    ),
     "half-written": (
-        "the job is writing a file that is too large to carry: a restore needs it, or the file that it is "
-        "renamed to, before the next one replaces it",
+        "the job is in the middle of a save that the snapshot can't carry: a restore may be refused once the "
+        "job has finished it",
         "take again when the job has finished writing",
     ),
 }
@@ -108,8 +111,10 @@ def _about_file(
         return
     if kind in (Kind.DATABASE, Kind.IDLE_SQLITE):
         yield "database", record.path
-    elif not record.carried and kind is Kind.DRAFT:
+    elif kind is Kind.IN_DRAFT_FOLDER or (kind is Kind.DRAFT and not record.carried):
         yield "half-written", f"{record.path}, {record.size} bytes"
+    elif kind is Kind.PLAIN and record.sequential and not (record.carried or record.append):
+        yield "large-output", f"{record.path}, {record.size} bytes"
     elif not (record.carried or record.sequential or record.settled):
         yield "written-in-place", f"{record.path}, {record.size} bytes"
 

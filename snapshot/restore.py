@@ -64,6 +64,7 @@ from cw_snapshot.snapshot.skeleton import (
     outside_pipes,
     pid_floor,
     rseq_areas,
+    used_pids,
 )
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
@@ -237,7 +238,7 @@ class NodeRestore:
         self.uses_log = bool(outputs)
         append_to_log(self._images, outputs)
         tasks = images.tasks(self._images)
-        used = {pid for t in tasks for pid in (t.ns_pid, t.pgid, t.sid, *t.threads)}
+        used = used_pids(self._images)
         images_fd = os.open(self._images, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         guard = self._guard
         assert guard is not None, "image_sinks() comes first"

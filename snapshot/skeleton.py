@@ -16,9 +16,21 @@ from cw_snapshot.snapshot.tree import Tree
 _PID_ROOM = 1000
 """Pids that criu, its helpers and the job's next threads may take before they wrap around."""
 
+_PROCFS = 2
+"""criu/images/remap-file-path.proto."""
 _U64 = 1 << 64
 _RSEQ_BYTES = 32
 """The part of a thread's rseq area that the kernel writes (linux/rseq.h)."""
+
+
+def used_pids(folder: Path) -> set[int]:
+    """The pids that a restore needs. Among them are those of ended processes whose files in /proc the job has
+    open: criu revives them for a moment (criu/files-reg.c, collect_remap_dead_process)."""
+    used = {pid for t in images.tasks(folder) for pid in (t.ns_pid, t.pgid, t.sid, *t.threads)}
+    if (path := folder / "remap-fpath.img").exists():
+        remaps = images.load(path, "remap_file_path", "remap_file_path_entry")
+        used |= {remap.remap_id for remap in remaps if remap.remap_type == _PROCFS}
+    return used
 
 
 def pid_floor(used: Collection[int], pid_max: int) -> int:

@@ -85,6 +85,37 @@ def test_a_half_written_checkpoint_never_harms_the_good_one(engine: Engine, last
     assert model.read_bytes() == good
 
 
+@pytest.mark.parametrize(("draft", "volatile"), [("ckpt.tmp", False), ("staging", False), ("staging", True)])
+def test_half_a_folder_never_replaces_a_whole_one(
+    engine: Engine, lasting: Path, draft: str, volatile: bool
+) -> None:
+    home = engine.folder if volatile else lasting
+    saves = """for n in 1 2; do
+        mkdir $0; echo $n > $0/model; exec 5> $0/optim; echo $n >&5; echo half $n
+        until [ -e go-$n ]; do sleep 0.05; done
+        exec 5>&-; rm -rf ckpt; mv $0 ckpt
+    done"""
+    engine.job("job", ["sh", "-c", saves, draft], cwd=home)
+    said(engine, "half 1")
+    engine.take("job")
+    (home / "go-1").touch()
+    said(engine, "half 2")
+    engine.stop("job")
+    assert engine.run("restore", "latest:job", "--files", "rewind").code == 3
+    shutil.rmtree(home / draft)
+    assert engine.run("restore", "latest:job", "--files", "keep").code == 3
+    assert [path.read_text() for path in (home / "ckpt").iterdir()] == ["1\n", "1\n"]
+
+
+def test_a_long_name_and_a_proc_file_of_an_ended_child(engine: Engine, lasting: Path) -> None:
+    child = "import subprocess; p = subprocess.Popen(['sleep', '99']); f = open(f'/proc/{p.pid}/stat')"
+    start(engine, f"{child}; p.kill(); p.wait(); out = open('n' * 250, 'w')\n{COUNTER}", cwd=lasting)
+    engine.take("job", "--stop")
+    (lasting / ("n" * 250)).write_text("later")
+    engine.restore("latest:job", "--files", "rewind")
+    engine.wait_lines("job", 3)
+
+
 @pytest.mark.parametrize("rotation", ["create", "nocreate", "copytruncate"])
 def test_a_rotated_log_needs_nobody(engine: Engine, lasting: Path, rotation: str) -> None:
     log, old = lasting / "progress", lasting / "progress.1"

@@ -113,7 +113,7 @@ def test_a_refusal_recommends_only_what_works_and_loses_nothing() -> None:
         if "--files rewind" in why:
             recommended += 1
             act = decide(record, now, FilePolicy.REWIND, kind).act
-            assert act in (Act.REWIND, Act.REWRITE) or (act, kind) == (Act.KEEP, Kind.LOG)
+            assert act in (Act.REWIND, Act.REWRITE) or (kind is Kind.LOG and act is not Act.REFUSE)
     assert recommended
 
 
@@ -123,6 +123,10 @@ def test_no_choice_continues_on_a_changed_database_or_keeps_a_changed_draft() ->
         assert decide(record, now, policy, Kind.DRAFT).act not in (Act.KEEP, Act.APPEND, Act.USE)
     assert decide(WRITE, GONE, FilePolicy.KEEP, Kind.DRAFT).act is Act.REFUSE
     assert decide(WRITE, GROWN, FilePolicy.KEEP, Kind.IDLE_SQLITE).act is Act.KEEP
+
+
+def test_a_draft_is_never_cut_on_a_guess() -> None:
+    assert decide(WRITE, replace(GROWN, same_prefix=None), FilePolicy.REWIND, Kind.DRAFT).act is Act.REFUSE
 
 
 def test_no_log_stops_an_unattended_restore() -> None:
@@ -145,17 +149,25 @@ def test_a_folder_that_is_gone_is_not_made_up_around_one_file() -> None:
     [
         (
             Kind.LOG,
-            "/a/train.log /a/log.txt /a/rank0.err /a/events.out.tfevents.17.n1 /a/20261225.log /a/out",
+            "/a/train.log /a/log.txt /a/rank0.err /a/events.out.tfevents.17.n1 /a/093015.log /a/out",
         ),
         (Kind.DRAFT, "/a/last.ckpt.tmp /a/tmpx8_k1 /a/.tmpAb3 /a/blob.incomplete /a/model.pt.part"),
         (
             Kind.DATABASE,
-            "/a/t /a/t-wal /pg/base/5/16384_fsm /pg/pg_wal/00000001000A /a/000003.log /a/data.mdb",
+            "/a/t /a/t-wal /pg/base/5/16384_fsm /pg/pg_wal/00000001000A /a/000003.log /a/MANIFEST-02",
         ),
+        (Kind.LOG, "/runs/base/42/0.log"),
+        (
+            Kind.IN_DRAFT_FOLDER,
+            "/a/ckpt.tmp/optim /a/tmp-checkpoint-5/0/m.bin /a/7.orbax-checkpoint-tmp-17/x",
+        ),
+        (Kind.PLAIN, "/a/out.tar /var/tmp/x /tmp/tmp_k2x/data"),
         (Kind.PLAIN, "/a/catalog /a/part-00000 /a/x.template /a/my-shm /dev/shm/x.db /a/results.csv"),
     ],
 )
 def test_kinds(kind: Kind, paths: str) -> None:
     for path in paths.split():
         record = replace(WRITE, path=path)
-        assert kind_of(record, paths=paths.split(), outputs={"/a/out"}, sqlite=False) is kind, path
+        assert kind_of(record, paths=paths.split(), outputs={"/a/out", "/a/out.tar"}, sqlite=False) is kind, (
+            path
+        )
