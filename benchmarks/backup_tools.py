@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from cw_snapshot.coordinator.storing import begins
-from cw_snapshot.snapshot.file_io import FileSink
-from cw_snapshot.snapshot.spool import FileBytes
+from cw_snapshot.coordinator.node.storing import begins
+from cw_snapshot.snapshot.files.sink import FileSink
+from cw_snapshot.snapshot.memory.spool import FileBytes
 from cw_snapshot.storage.backend import Backend
 from cw_snapshot.storage.broker import LocalBroker
 from cw_snapshot.storage.compression import Compression

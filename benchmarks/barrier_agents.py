@@ -18,10 +18,10 @@ from pathlib import Path
 
 import grpc
 
-from cw_snapshot.coordinator.barrier import TAKE, Command, Do, Member, Phase, Reaction, Vote
-from cw_snapshot.coordinator.tls import Identity
-from cw_snapshot.coordinator.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.wire import service
+from cw_snapshot.coordinator.protocol.barrier import TAKE, Command, Do, Member, Phase, Reaction, Vote
+from cw_snapshot.coordinator.protocol.tls import Identity
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire import service
 
 
 async def describe(_request: wire.DescribeRequest, _context: object) -> wire.NodeFacts:

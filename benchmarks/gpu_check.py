@@ -24,12 +24,14 @@ from typing import Any
 
 from benchmarks.report import machine
 from cw_snapshot.cli.tables import print_table
-from cw_snapshot.coordinator.jobs import JobState
+from cw_snapshot.coordinator.records.jobs import JobState
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot import gpu_inventory, preflight, procfs, tree
-from cw_snapshot.snapshot.gpu_cuda import CudaBackend
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.phases import gpu_copy
+from cw_snapshot.snapshot.preflight import rules as preflight
 from tests.engine import Engine, eventually
 
 TOTAL_SECONDS = 210.0

@@ -11,8 +11,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from cw_snapshot.snapshot import procfs
-from cw_snapshot.snapshot.criu_binary import find_criu
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.native import plugin_path
 
 _OPTIONS = (

@@ -13,8 +13,8 @@ from statistics import median
 from typing import Any
 
 from cw_snapshot.cli.tables import print_table
-from cw_snapshot.snapshot import procfs
-from cw_snapshot.snapshot.criu_binary import find_criu
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.kernel import procfs
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from benchmarks.pause import engine
 from benchmarks.report import Report, against, arguments
-from cw_snapshot.snapshot.criu_binary import find_criu
+from cw_snapshot.snapshot.criu.binary import find_criu
 from tests.engine import Engine, eventually, losses
 
 

@@ -30,8 +30,8 @@ def agent_command(
     Only over mutual TLS, and only callers whose certificate names them cw-snapshot-coordinator.
     `ready` is printed when it listens.
     """
-    from cw_snapshot.coordinator.agent import Agent, serve
-    from cw_snapshot.coordinator.tls import Identity
+    from cw_snapshot.coordinator.node.agent import Agent, serve
+    from cw_snapshot.coordinator.protocol.tls import Identity
 
     context.store()
     context.only_report()

@@ -16,7 +16,7 @@ import click
 from cw_snapshot.cli.given_path import GivenPath
 from cw_snapshot.cli.streams import Output
 from cw_snapshot.cli.tables import printable
-from cw_snapshot.coordinator.jobs import JobStore
+from cw_snapshot.coordinator.records.jobs import JobStore
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.coordinator.state import make_private, require_root
 from cw_snapshot.coordinator.state_rights import secure_state_dir
@@ -26,7 +26,7 @@ from cw_snapshot.storage.compression import Compression
 from cw_snapshot.storage.given_path import given_path
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.cluster import Cluster
+    from cw_snapshot.coordinator.lead.cluster import Cluster
     from cw_snapshot.storage.repository import Repository
 
 # gRPC, numpy and cryptography take three quarters of the time in which a command starts: commands import
@@ -63,7 +63,7 @@ class Context:
         return repository
 
     def cluster(self) -> Cluster:
-        from cw_snapshot.coordinator.cluster import Cluster, NoClusterError
+        from cw_snapshot.coordinator.lead.cluster import Cluster, NoClusterError
 
         require_root()
         if self.settings.cluster is None:

@@ -7,11 +7,11 @@ import os
 import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
-from cw_snapshot.coordinator.leftovers import Leftover, find_leftovers
+from cw_snapshot.coordinator.node.leftovers import Leftover, find_leftovers
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.guard import JobHarmedError
-from cw_snapshot.snapshot.machine_checks import all_checks
+from cw_snapshot.snapshot.preflight.machine_checks import all_checks
 
 _MARK = {Severity.OK: "ok  ", Severity.WARNING: "warn", Severity.REFUSAL: "FAIL"}
 

@@ -47,8 +47,8 @@ def drill_command(context: Context, run_for: str, snapshot: str) -> None:
     The job that was taken may go on meanwhile: the drill has no network, its own shared memory, and
     whatever it writes goes to memory and is forgotten. It needs the memory and the processors of the job.
     """
-    from cw_snapshot.coordinator.drill import drill, isolated_command
-    from cw_snapshot.coordinator.drill_watch import DrillReport
+    from cw_snapshot.coordinator.drill.run import drill, isolated_command
+    from cw_snapshot.coordinator.drill.watch import DrillReport
 
     limit = parse_run_for(run_for)
     context.store()

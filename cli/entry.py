@@ -45,7 +45,7 @@ def main() -> None:
         _open_closed_streams()
         if not sys.flags.isolated:
             # numpy would start a thread per processor for linear algebra that is never done. The jobs
-            # that we start must not inherit it: coordinator/start.py looks at the second variable.
+            # that we start must not inherit it: coordinator/node/start.py looks at the second variable.
             if "OPENBLAS_NUM_THREADS" not in os.environ:
                 os.environ |= {"OPENBLAS_NUM_THREADS": "1", "CW_SNAPSHOT_OWN_OPENBLAS": "1"}
             # An interrupt waits until a command begins (cli/command.py). An interpreter that starts, and some

@@ -7,10 +7,11 @@ from contextlib import nullcontext
 import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
-from cw_snapshot.coordinator.leftovers import recover_dead_operations
+from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
 from cw_snapshot.coordinator.state import exclusive
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.snapshot import gpu_rescue, tree
+from cw_snapshot.snapshot import gpu_rescue
+from cw_snapshot.snapshot.kernel import tree
 
 
 @command(

@@ -13,10 +13,10 @@ import click
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.streams import nobody_reads
 from cw_snapshot.cli.tables import print_table, size_text
-from cw_snapshot.coordinator import links
-from cw_snapshot.coordinator.cluster import ask_all
-from cw_snapshot.coordinator.cluster_records import ClusterJobs
-from cw_snapshot.coordinator.links import NicUse
+from cw_snapshot.coordinator.lead.cluster import ask_all
+from cw_snapshot.coordinator.node import links
+from cw_snapshot.coordinator.node.links import NicUse
+from cw_snapshot.coordinator.records.cluster_records import ClusterJobs
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.native import net_plugin
 

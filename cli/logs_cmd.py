@@ -12,8 +12,8 @@ import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.streams import nobody_reads
-from cw_snapshot.coordinator.cluster_records import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.job_logs import (
+from cw_snapshot.coordinator.lead.placement import member_names
+from cw_snapshot.coordinator.node.logs import (
     LogBlock,
     Prefixer,
     ReadLog,
@@ -21,7 +21,7 @@ from cw_snapshot.coordinator.job_logs import (
     read_log,
     read_to_present_end,
 )
-from cw_snapshot.coordinator.placement import member_names
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 _POLL = timedelta(milliseconds=200)

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from cw_snapshot.cli.command import note
-from cw_snapshot.coordinator.notice import Notice
+from cw_snapshot.coordinator.resume.notice import Notice
 from cw_snapshot.errors import UsageError
 
 _GRACE = "30s"

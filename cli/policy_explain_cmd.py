@@ -38,7 +38,7 @@ def explain_command(context: Context, only: str | None, picture: Path | None, fi
     from cw_snapshot.coordinator.policy import clocks, explain, finding, memory, reading
     from cw_snapshot.coordinator.policy.runner import runner_works
     from cw_snapshot.coordinator.policy.settings import settings_of
-    from cw_snapshot.snapshot.procfs import boot_id
+    from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.store()
     document = reading.read_policy(file)

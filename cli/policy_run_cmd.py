@@ -46,7 +46,7 @@ def run_command(context: Context, metrics: str | None, metrics_file: Path | None
     import asyncio
 
     from cw_snapshot.coordinator.allocation import Ends
-    from cw_snapshot.coordinator.leftovers import recover_dead_operations
+    from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
     from cw_snapshot.coordinator.policy.finding import running_jobs
     from cw_snapshot.coordinator.policy.memory import Memory
     from cw_snapshot.coordinator.policy.metrics import Metrics
@@ -54,7 +54,7 @@ def run_command(context: Context, metrics: str | None, metrics_file: Path | None
     from cw_snapshot.coordinator.policy.runner import Runner, Surroundings, only_runner
     from cw_snapshot.coordinator.policy.settings import settings_of
     from cw_snapshot.coordinator.policy.work import RealWork
-    from cw_snapshot.snapshot.procfs import boot_id
+    from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.store()
     settings = context.settings

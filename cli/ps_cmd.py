@@ -8,11 +8,11 @@ import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.tables import cut, print_table
-from cw_snapshot.coordinator.cluster_records import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.jobs import JobState, JobView, readable, to_json
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs import JobState, JobView, readable, to_json
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot import tree
-from cw_snapshot.snapshot.procfs import ProcessGoneError
+from cw_snapshot.snapshot.kernel import tree
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 
 _LONGEST_COMMAND = 200
 
@@ -31,8 +31,8 @@ def _state(context: Context, job: ClusterJob, unknown: set[str]) -> str:
 
     :param unknown: gets the reasons for that; many jobs have the same.
     """
-    from cw_snapshot.coordinator.cluster_jobs import trees_of
-    from cw_snapshot.coordinator.wire import agent_pb2 as wire
+    from cw_snapshot.coordinator.lead.cluster_jobs import trees_of
+    from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
     try:
         answers = trees_of(job, context.cluster()).values()

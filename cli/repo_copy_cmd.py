@@ -21,9 +21,9 @@ from cw_snapshot.cli.given_path import GivenPath
 from cw_snapshot.cli.passphrases import ask_passphrase, can_ask
 from cw_snapshot.cli.progress import Display
 from cw_snapshot.cli.tables import print_table, size_text
+from cw_snapshot.coordinator.node.storing import share_memory, tree_writer
 from cw_snapshot.coordinator.opening import read_key_file, read_passphrase
 from cw_snapshot.coordinator.priority import yield_to_job
-from cw_snapshot.coordinator.storing import share_memory, tree_writer
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.commit import SnapshotRef
 from cw_snapshot.storage.copying import SnapshotCopier

@@ -9,9 +9,9 @@ import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.tables import cut, print_table, printable, size_text
+from cw_snapshot.coordinator.inspect.diff import Change, Pair, ProcessDiff, SnapshotDiff, TreeDiff, compare
+from cw_snapshot.coordinator.inspect.view import FileView, view_both
 from cw_snapshot.coordinator.redaction import Redactor
-from cw_snapshot.coordinator.snapshot_diff import Change, Pair, ProcessDiff, SnapshotDiff, TreeDiff, compare
-from cw_snapshot.coordinator.snapshot_view import FileView, view_both
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.storage.commit import Commit
 

@@ -9,7 +9,7 @@ import click
 from cw_snapshot.cli.command import Context, absolute, command, note, settings_options
 from cw_snapshot.cli.given_path import GivenPath
 from cw_snapshot.cli.progress import Display
-from cw_snapshot.coordinator.export import export_snapshot
+from cw_snapshot.coordinator.inspect.export import export_snapshot
 from cw_snapshot.errors import ExitCode
 
 

@@ -12,16 +12,16 @@ from cw_snapshot.cli.command import Command, Context, absolute, command, note, s
 from cw_snapshot.cli.nodes_option import NodeNames
 from cw_snapshot.cli.progress import RestoreDisplay
 from cw_snapshot.cli.tables import printable, size_text
-from cw_snapshot.coordinator.placement import member_names
-from cw_snapshot.coordinator.restore import RestoreReport, RestoreRequest, restore
+from cw_snapshot.coordinator.lead.placement import member_names
+from cw_snapshot.coordinator.lead.restore import RestoreReport, RestoreRequest, restore
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.snapshot.file_rules import FilePolicy
+from cw_snapshot.snapshot.files.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, together
 from cw_snapshot.storage.marks import bad_snapshots
 from cw_snapshot.storage.repository import Repository
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.cluster_restore import ClusterRestoreRequest
+    from cw_snapshot.coordinator.lead.cluster_restore import ClusterRestoreRequest
 
 
 def parse_files(text: str) -> tuple[FilePolicy, Path | None]:
@@ -147,7 +147,7 @@ def restore_command(
         note(f"warning: {ref.snapshot} is marked as damaged; `cw-snapshot verify` tells what is wrong")
     if nodes is not None:
         # Slow to import, and not needed on one node.
-        from cw_snapshot.coordinator.cluster_restore import ClusterRestoreRequest
+        from cw_snapshot.coordinator.lead.cluster_restore import ClusterRestoreRequest
 
         request = ClusterRestoreRequest(ref, nodes, policy, folder, assume_dead)
         _on_nodes(context, request, repository, plan_only=plan)
@@ -166,7 +166,7 @@ def restore_command(
 def _on_nodes(
     context: Context, request: ClusterRestoreRequest, repository: Repository, *, plan_only: bool
 ) -> None:
-    from cw_snapshot.coordinator import cluster_restore
+    from cw_snapshot.coordinator.lead import cluster_restore
 
     report = cluster_restore.restore(
         request,

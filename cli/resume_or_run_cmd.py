@@ -15,13 +15,13 @@ from cw_snapshot.cli.notice_options import notice_of, notice_options
 from cw_snapshot.cli.restore_cmd import FilesPolicy
 from cw_snapshot.cli.start_options import start_options, tell_start
 from cw_snapshot.coordinator.allocation import requeue, started_again
-from cw_snapshot.coordinator.notice import Notice
-from cw_snapshot.coordinator.resume import resume
+from cw_snapshot.coordinator.node.start import StartRequest
+from cw_snapshot.coordinator.resume.attempts import resume
+from cw_snapshot.coordinator.resume.notice import Notice
+from cw_snapshot.coordinator.resume.supervised import Files, OnThisNode, Supervised
 from cw_snapshot.coordinator.signals import interruptible, signal_behind
-from cw_snapshot.coordinator.start import StartRequest
-from cw_snapshot.coordinator.supervised import Files, OnThisNode, Supervised
 from cw_snapshot.errors import CwError, ExitCode, UsageError
-from cw_snapshot.snapshot.file_rules import FilePolicy
+from cw_snapshot.snapshot.files.rules import FilePolicy
 
 _LAST_WORDS_SECONDS = 5.0
 """For what a job has printed before its end."""
@@ -126,7 +126,7 @@ def _supervised(context: Context, request: StartRequest, files: Files, nodes: li
     repository, settings = context.repository(), context.settings
     if nodes is None:
         return OnThisNode(request, repository, settings, files, note)
-    from cw_snapshot.coordinator.supervised_nodes import OnNodes
+    from cw_snapshot.coordinator.resume.supervised_nodes import OnNodes
 
     again = started_again(os.environ)
     return OnNodes(request, repository, settings, files, context.cluster(), nodes, note, again)

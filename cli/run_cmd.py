@@ -9,9 +9,9 @@ import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.start_options import start_options, tell_start
-from cw_snapshot.coordinator.cluster_records import ClusterJobs
-from cw_snapshot.coordinator.jobs import JobState, wait
-from cw_snapshot.coordinator.start import StartRequest, caller_environment, start_job
+from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
+from cw_snapshot.coordinator.records.cluster_records import ClusterJobs
+from cw_snapshot.coordinator.records.jobs import JobState, wait
 from cw_snapshot.errors import ExitCode, UsageError
 
 
@@ -87,7 +87,7 @@ def _refuse_if_on_nodes(context: Context, job: str) -> None:
         nodes = ", ".join(known.nodes)
         note(f"note: {job} was a job on {nodes} too; without a cluster file they can't be asked")
     else:
-        from cw_snapshot.coordinator import cluster_jobs
+        from cw_snapshot.coordinator.lead import cluster_jobs
 
         cluster_jobs.refuse_if_running(job, known.may_run_on, context.cluster())
 
@@ -101,7 +101,7 @@ def _on_nodes(
     *,
     wait_for_end: bool,
 ) -> int:
-    from cw_snapshot.coordinator import cluster_jobs, cluster_wait
+    from cw_snapshot.coordinator.lead import cluster_jobs, cluster_wait
 
     cluster = context.cluster()
     jobs = ClusterJobs(context.settings.state_dir)

@@ -11,13 +11,13 @@ import click
 
 from cw_snapshot.cli.command import Context, absolute, note
 from cw_snapshot.cli.nodes_option import NodeNames
-from cw_snapshot.coordinator.job_input import input_of
-from cw_snapshot.coordinator.job_secrets import withheld
-from cw_snapshot.coordinator.jobs import check_identity
+from cw_snapshot.coordinator.node.job_input import input_of
+from cw_snapshot.coordinator.node.job_secrets import withheld
+from cw_snapshot.coordinator.node.start import StartRequest, caller_environment
+from cw_snapshot.coordinator.records.jobs import check_identity
 from cw_snapshot.coordinator.settings import parse_variables
-from cw_snapshot.coordinator.start import StartRequest, caller_environment
 from cw_snapshot.errors import UsageError
-from cw_snapshot.snapshot.gpu_environment import for_snapshots
+from cw_snapshot.snapshot.gpu.environment import for_snapshots
 
 _OPTIONS = (
     click.option("--job-id", required=True, help="The job's name; its snapshots are found by it."),

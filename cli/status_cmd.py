@@ -11,7 +11,7 @@ import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.tables import cut, print_table, size_text
-from cw_snapshot.coordinator.operation_records import (
+from cw_snapshot.coordinator.records.operation_records import (
     DIED,
     ELSEWHERE,
     RUNNING,
@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.operation_records import (
     is_part,
     summary,
 )
-from cw_snapshot.coordinator.who import who_text
+from cw_snapshot.coordinator.records.requester import who_text
 
 _RECENT = 10
 """Operations that have ended and are shown without --all."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
-from cw_snapshot.coordinator import deadlines
-from cw_snapshot.coordinator.cluster_records import ClusterJobs
-from cw_snapshot.coordinator.jobs import stop, to_json
-from cw_snapshot.coordinator.operation_records import JobIsRestoredError, running_restore
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.cluster_records import ClusterJobs
+from cw_snapshot.coordinator.records.jobs import stop, to_json
+from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 
@@ -45,7 +45,7 @@ def stop_command(context: Context, grace: str | None, assume_dead: tuple[str, ..
     on_nodes = ClusterJobs(context.settings.state_dir)
     known = on_nodes.named(job, store)
     if known is not None or (context.settings.cluster is not None and not store.knows(job)):
-        from cw_snapshot.coordinator.cluster_jobs import end
+        from cw_snapshot.coordinator.lead.cluster_jobs import end
 
         trees = end(job, known.nodes if known else [], context.cluster(), limit, assume_dead)
         if known is not None:

@@ -18,16 +18,16 @@ from cw_snapshot.cli.notice_options import notice_of, notice_options
 from cw_snapshot.cli.progress import TakeDisplay
 from cw_snapshot.cli.tables import size_text
 from cw_snapshot.cli.take_report import gpu_lines, print_nodes_plan, print_plan, print_report, seconds_text
-from cw_snapshot.coordinator.cluster_records import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.jobs import JobNotRunningError, JobState, readable
-from cw_snapshot.coordinator.look import refusals_that_stand
-from cw_snapshot.coordinator.notice import Notice, expected_durable, still_runs
-from cw_snapshot.coordinator.operation_records import last_durable
-from cw_snapshot.coordinator.take import TakeRequest, plan_take, take
-from cw_snapshot.coordinator.take_report import TakeReport
+from cw_snapshot.coordinator.lead.take import TakeRequest, plan_take, take
+from cw_snapshot.coordinator.node.preflight import refusals_that_stand
+from cw_snapshot.coordinator.node.take_report import TakeReport
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs import JobNotRunningError, JobState, readable
+from cw_snapshot.coordinator.records.operation_records import last_durable
+from cw_snapshot.coordinator.resume.notice import Notice, expected_durable, still_runs
 from cw_snapshot.errors import ExitCode, UsageError
+from cw_snapshot.snapshot.cost.predict import Prediction
 from cw_snapshot.snapshot.findings import Finding, together
-from cw_snapshot.snapshot.predict import Prediction
 
 
 def _warn(report: TakeReport) -> None:
@@ -149,8 +149,8 @@ def take_command(
 
 
 def _plan_on_nodes(context: Context, job: ClusterJob, *, force: bool, gpu: bool) -> int:
-    from cw_snapshot.coordinator import cluster_plan
-    from cw_snapshot.coordinator.cluster_take import ClusterTakeRequest
+    from cw_snapshot.coordinator.lead import cluster_plan
+    from cw_snapshot.coordinator.lead.cluster_take import ClusterTakeRequest
 
     planned = cluster_plan.plan(ClusterTakeRequest(job, gpu=gpu), context.cluster(), context.settings)
     context.answer("take-plan", planned.to_json(), lambda: print_nodes_plan(planned))
@@ -167,8 +167,8 @@ def _on_nodes(
     force: bool,
     gpu: bool,
 ) -> int:
-    from cw_snapshot.coordinator import cluster_take
-    from cw_snapshot.coordinator.cluster_jobs import StillRuns
+    from cw_snapshot.coordinator.lead import cluster_take
+    from cw_snapshot.coordinator.lead.cluster_jobs import StillRuns
 
     request = cluster_take.ClusterTakeRequest(job, stop=stop, name=name, force=force, gpu=gpu)
     url = context.settings.repository or ""

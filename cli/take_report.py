@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cw_snapshot.cli.tables import print_table, printable, size_text
-from cw_snapshot.coordinator.take_report import Collapsing, TakeReport
+from cw_snapshot.coordinator.node.take_report import Collapsing, TakeReport
+from cw_snapshot.snapshot.cost.predict import JobFacts, PauseParts, Prediction
 from cw_snapshot.snapshot.findings import together
-from cw_snapshot.snapshot.predict import JobFacts, PauseParts, Prediction
 
 if TYPE_CHECKING:  # takes of jobs on one node need none of the network's libraries
-    from cw_snapshot.coordinator.cluster_plan import ClusterTakePlan
+    from cw_snapshot.coordinator.lead.cluster_plan import ClusterTakePlan
 
 _LEAST_SHOWN = 50e-6
 """Seconds of a part of the pause that are worth a line."""

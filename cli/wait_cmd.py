@@ -7,10 +7,10 @@ from contextlib import suppress
 import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.coordinator import abort
-from cw_snapshot.coordinator.cluster_records import ClusterJobs
-from cw_snapshot.coordinator.jobs import BadIdentityError, JobNotFoundError, JobState, to_json, wait
-from cw_snapshot.coordinator.operation_records import OperationNotFoundError, find_operation
+from cw_snapshot.coordinator.records import abort
+from cw_snapshot.coordinator.records.cluster_records import ClusterJobs
+from cw_snapshot.coordinator.records.jobs import BadIdentityError, JobNotFoundError, JobState, to_json, wait
+from cw_snapshot.coordinator.records.operation_records import OperationNotFoundError, find_operation
 from cw_snapshot.errors import CwError, ExitCode
 
 
@@ -51,7 +51,7 @@ def wait_command(context: Context, what: str) -> int:
     with suppress(JobNotFoundError, BadIdentityError):
         known = ClusterJobs(context.settings.state_dir).named(what, store)
         if known is not None:
-            from cw_snapshot.coordinator import cluster_wait
+            from cw_snapshot.coordinator.lead import cluster_wait
 
             ended = cluster_wait.wait(context.settings.state_dir, known, context.cluster(), note)
             context.emit("wait", ended.to_json(), lambda: note(f"{what} has ended on all its nodes"))

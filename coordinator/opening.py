@@ -13,9 +13,8 @@ from pathlib import Path
 from cw_snapshot.coordinator.ownership import check_file
 from cw_snapshot.coordinator.settings import CONFIG_FILE, Settings
 from cw_snapshot.coordinator.state import make_private
-from cw_snapshot.coordinator.wire import agent_pb2 as wire
 from cw_snapshot.errors import CwError, ExitCode, UsageError
-from cw_snapshot.storage.keys import LEAST_KEY_FILE, KeyFile, MasterKey, Passphrase, WrappingSecret
+from cw_snapshot.storage.keys import LEAST_KEY_FILE, KeyFile, Passphrase, WrappingSecret
 from cw_snapshot.storage.repository import Repository
 
 VARIABLE = "CW_SNAPSHOT_PASSPHRASE"
@@ -84,12 +83,6 @@ def open_repository(settings: Settings, asked: Sequence[Passphrase] = ()) -> Rep
     :param asked: passphrases that somebody has typed.
     """
     return Repository.open(repository_url(settings), [*given_keys(settings), *asked])
-
-
-def open_as_told(begin: wire.Begin) -> Repository:
-    """The repository of an operation on several nodes: the coordinator has sent its key."""
-    keys = [MasterKey(begin.repository_key)] if begin.repository_key else []
-    return Repository.open(begin.repository, keys)
 
 
 def is_new_here(repository: Repository, state_dir: Path) -> bool:

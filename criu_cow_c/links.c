@@ -4,7 +4,7 @@
  * job goes on (criu/files-reg.c, create_link_remap): no restore could find it, two dumps would want the
  * same N, and a criu that is killed leaves it. The link is not made; which file it was to name is written
  * to CW_COW_LINKS, and the controller puts the name into the images that the file has anyway
- * (snapshot/linked_files.py).
+ * (snapshot/files/linked.py).
  */
 #define _GNU_SOURCE
 #include "env.h"

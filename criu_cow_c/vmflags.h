@@ -4,7 +4,7 @@
  * to make it: 10-20 ms per GiB of 4 KiB pages, inside the pause. The controller reads the flags
  * before the stop and passes them as a table; here they are joined with /proc/PID/maps, which
  * costs no walk. Flags that changed meanwhile are put right afterwards from the shadow's smaps
- * (snapshot/vm_flags.py), so the table is a hint and never the last word.
+ * (snapshot/memory/vm_flags.py), so the table is a hint and never the last word.
  */
 #ifndef CW_VMFLAGS_H
 #define CW_VMFLAGS_H

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 COORDINATOR = "cw-snapshot-coordinator"
-"""Common name that agents take commands from (coordinator/tls.py; a test compares them)."""
+"""Common name that agents take commands from (coordinator/protocol/tls.py; a test compares them)."""
 _VALID = timedelta(days=365)
 _SKEW = timedelta(minutes=5)
 

@@ -17,11 +17,11 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from cw_snapshot.snapshot import procfs
-from cw_snapshot.snapshot.criu_binary import find_criu
+from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.procfs import PROC
 from cw_snapshot.snapshot.native import plugin_dir
-from cw_snapshot.snapshot.procfs import PROC
 
 NEEDS = "CAP_SYS_ADMIN, CAP_SYS_PTRACE, CAP_NET_ADMIN, CAP_SYS_TIME and no seccomp profile"
 """What a container needs for cw-snapshot to work inside."""

@@ -12,12 +12,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.snapshot import images, platform_facts, privileges, procfs
-from cw_snapshot.snapshot.criu_binary import Criu
-from cw_snapshot.snapshot.families import Family
-from cw_snapshot.snapshot.file_records import FileRecord, directories
-from cw_snapshot.snapshot.place_evidence import Place
-from cw_snapshot.snapshot.tree import Member, Tree
+from cw_snapshot.snapshot import platform_facts, privileges
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.files.place_evidence import Place
+from cw_snapshot.snapshot.files.records import FileRecord, directories
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.memory.families import Family
 
 SCHEMA = "cw-snapshot/tree/1"
 BEGAN = "CW_JOB_BEGAN"

@@ -9,13 +9,13 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.criu_binary import Criu
-from cw_snapshot.snapshot.criu_session import CriuDiedError, CriuSession, start_criu
-from cw_snapshot.snapshot.dump_options import dump_environment, dump_options
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.criu.options import dump_environment, dump_options
+from cw_snapshot.snapshot.criu.session import CriuDiedError, CriuSession, start_criu
 from cw_snapshot.snapshot.entering import Entrance
-from cw_snapshot.snapshot.linked_files import NOTES
+from cw_snapshot.snapshot.files.linked import NOTES
+from cw_snapshot.snapshot.kernel.tree import Member
 from cw_snapshot.snapshot.native import plugin_path
-from cw_snapshot.snapshot.tree import Member
 
 
 def start_dump(

@@ -6,10 +6,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import containers, procfs
+from cw_snapshot.snapshot import containers
 from cw_snapshot.snapshot.containers import MountNamespace, Namespace, UserNamespace
-from cw_snapshot.snapshot.criu_binary import Criu
-from cw_snapshot.snapshot.preflight import PreflightRefusedError
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.preflight.rules import PreflightRefusedError
 
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 _NSENTER = {"pid": "--pid", "net": "--net", "mnt": "--mount"}

@@ -10,13 +10,15 @@ from contextlib import suppress
 from datetime import timedelta
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import gpu_inventory, gpu_owed, procfs
-from cw_snapshot.snapshot.gpu_backend import GpuLostError
-from cw_snapshot.snapshot.gpu_cuda import CudaBackend, describe
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu import owed as gpu_owed
+from cw_snapshot.snapshot.gpu.backend import GpuLostError
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend, describe
 from cw_snapshot.snapshot.guard import refuse_overlap
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.phases import gpu_copy
-from cw_snapshot.snapshot.tree import Tree
 from cw_snapshot.snapshot.work_folder import entry_lock
 
 _DRIVERS_THREAD = re.compile("cuda[0-9a-f]{11}")

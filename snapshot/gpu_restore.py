@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import gpu_inventory, procfs, tree
-from cw_snapshot.snapshot.file_rules import Decision, FilePolicy
+from cw_snapshot.snapshot.files.rules import Decision, FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.gpu_backend import (
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu.backend import (
     GpuBackend,
     GpuLostError,
     GpuStepFailedError,
@@ -26,8 +26,9 @@ from cw_snapshot.snapshot.gpu_backend import (
     Needs,
     NoGpu,
 )
-from cw_snapshot.snapshot.gpu_cuda import CudaBackend
-from cw_snapshot.snapshot.gpu_inventory import Gpu
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.gpu.inventory import Gpu
+from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.phases import UNLOCK, gpu_copy
 from cw_snapshot.snapshot.restore import NodeRestore, RestoreRefusedError
 

@@ -21,9 +21,11 @@ from datetime import timedelta
 from typing import Any
 
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot import gpu_findings, gpu_inventory, gpu_owed, preflight
+from cw_snapshot.snapshot.cost.predict import JobFacts
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.gpu_backend import (
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu import owed as gpu_owed
+from cw_snapshot.snapshot.gpu.backend import (
     AmdBackend,
     GpuBackend,
     GpuLostError,
@@ -31,11 +33,12 @@ from cw_snapshot.snapshot.gpu_backend import (
     GpuWaitsError,
     NoGpu,
 )
-from cw_snapshot.snapshot.gpu_cuda import CudaBackend, without_cuda
-from cw_snapshot.snapshot.gpu_inventory import Gpu, GpuMemoryGoneError, NoInventoryError
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
+from cw_snapshot.snapshot.gpu.inventory import Gpu, GpuMemoryGoneError, NoInventoryError
 from cw_snapshot.snapshot.guard import refuse_overlap
 from cw_snapshot.snapshot.phases import PauseTimes, gpu_copy
-from cw_snapshot.snapshot.predict import JobFacts
+from cw_snapshot.snapshot.preflight import gpu_findings
+from cw_snapshot.snapshot.preflight import rules as preflight
 from cw_snapshot.snapshot.take import NodeTake
 from cw_snapshot.snapshot.work_folder import entry_lock
 

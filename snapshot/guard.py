@@ -19,9 +19,9 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.tree import Tree
 from cw_snapshot.snapshot.work_folder import (
     GUARD_FILE,
     WorkFolder,

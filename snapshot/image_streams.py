@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from cw_snapshot.snapshot import family_images
-from cw_snapshot.snapshot.carried_files import CarriedBytes
-from cw_snapshot.snapshot.shadow_pages import Stream
-from cw_snapshot.snapshot.spool import FileBytes
+from cw_snapshot.snapshot.files.carried import CarriedBytes
+from cw_snapshot.snapshot.memory import family_images
+from cw_snapshot.snapshot.memory.shadow_pages import Stream
+from cw_snapshot.snapshot.memory.spool import FileBytes
 
 
 def image_streams(folder: Path, carried: Mapping[str, CarriedBytes]) -> list[Stream]:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import procfs, trusted_paths
+from cw_snapshot.snapshot.kernel import procfs, trusted_paths
 from cw_snapshot.snapshot.native import program
 
 OFFERED_STDIO = 100

@@ -8,9 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from cw_snapshot.snapshot import linked_files, lost_state, terminals, timer_images, watches
+from cw_snapshot.snapshot.files import linked as linked_files
+from cw_snapshot.snapshot.files import lost_state, terminals, watches
+from cw_snapshot.snapshot.files import timers as timer_images
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.tree import Member
+from cw_snapshot.snapshot.kernel.tree import Member
 
 _WHILE_STOPPED: tuple[Callable[[Path, Path], list[Finding]], ...] = (linked_files.mend,)
 _AT_LEISURE: tuple[Callable[[Path], list[Finding]], ...] = (timer_images.mend, lost_state.of_dump)

@@ -9,9 +9,10 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.snapshot import containers, procfs
-from cw_snapshot.snapshot.criu_binary import Criu
+from cw_snapshot.snapshot import containers
+from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
 
 CAP_SYS_TIME = 25
 """linux/capability.h"""

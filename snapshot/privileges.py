@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import images
-from cw_snapshot.snapshot.file_records import FileRecord
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 _HARMLESS = 1 << 10 | 1 << 14 | 1 << 23

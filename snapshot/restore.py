@@ -26,35 +26,28 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import (
-    family_images,
-    ghosts,
-    images,
-    listening,
-    mended_images,
-    network_lock,
-    place_evidence,
-    place_restore,
-    platform_facts,
-    privileges,
-    procfs,
-    tree,
-)
-from cw_snapshot.snapshot.addresses import AddressMap, rewrite
-from cw_snapshot.snapshot.criu_binary import LOG_LEVEL, Criu
-from cw_snapshot.snapshot.criu_session import CriuSession, RestoringCriuDiedError
+from cw_snapshot.snapshot import mended_images, platform_facts, privileges
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
+from cw_snapshot.snapshot.criu.options import NO_BREAKPOINTS, restore_options
+from cw_snapshot.snapshot.criu.session import CriuSession, RestoringCriuDiedError
 from cw_snapshot.snapshot.describe import BEGAN
-from cw_snapshot.snapshot.dump_options import NO_BREAKPOINTS, restore_options
-from cw_snapshot.snapshot.file_io import FileSink
-from cw_snapshot.snapshot.file_records import FileRecord
-from cw_snapshot.snapshot.file_restore import PourFile, apply, edit_images
-from cw_snapshot.snapshot.file_rules import Decision, FilePolicy
-from cw_snapshot.snapshot.file_survey import decide_all, outputs_of, refuse_if_needed
+from cw_snapshot.snapshot.files import ghosts, place_evidence, place_restore
+from cw_snapshot.snapshot.files.opened import OpenedFiles
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.restore import PourFile, apply, edit_images
+from cw_snapshot.snapshot.files.rules import Decision, FilePolicy
+from cw_snapshot.snapshot.files.sink import FileSink
+from cw_snapshot.snapshot.files.survey import decide_all, outputs_of, refuse_if_needed
 from cw_snapshot.snapshot.findings import Finding, refusals, together
 from cw_snapshot.snapshot.guard import Guard
+from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.launch import OFFERED_STDIO, Launched, host_pid, launch_restorer
-from cw_snapshot.snapshot.memory import Kept, ProcessSink
-from cw_snapshot.snapshot.opened_files import OpenedFiles
+from cw_snapshot.snapshot.memory import family_images
+from cw_snapshot.snapshot.memory.pages import Kept, ProcessSink
+from cw_snapshot.snapshot.network import listening
+from cw_snapshot.snapshot.network import lock as network_lock
+from cw_snapshot.snapshot.network.addresses import AddressMap, rewrite
 from cw_snapshot.snapshot.phases import RestoreLimits
 from cw_snapshot.snapshot.skeleton import (
     append_to_log,

@@ -8,10 +8,11 @@ from collections.abc import Collection, Mapping
 from itertools import pairwise
 from pathlib import Path
 
-from cw_snapshot.snapshot import family_images, images
-from cw_snapshot.snapshot.images import ImageDamagedError, ImagedTask
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.images import ImageDamagedError, ImagedTask
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.take_errors import TreeChangedError
-from cw_snapshot.snapshot.tree import Tree
 
 _PID_ROOM = 1000
 """Pids that criu, its helpers and the job's next threads may take before they wrap around."""

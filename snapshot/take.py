@@ -26,35 +26,30 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot import (
-    describe,
-    images,
-    mended_images,
-    preflight,
-    procfs,
-    restorability,
-    room,
-    skeleton,
-    vm_flags,
-)
-from cw_snapshot.snapshot import tree as trees
-from cw_snapshot.snapshot.criu_binary import LOG_LEVEL, Criu
-from cw_snapshot.snapshot.criu_session import Callback, CriuSession, CriuTimeoutError
+from cw_snapshot.snapshot import describe, mended_images, skeleton
+from cw_snapshot.snapshot.cost.predict import JobFacts
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
+from cw_snapshot.snapshot.criu.session import Callback, CriuSession, CriuTimeoutError
 from cw_snapshot.snapshot.dump_session import give_up_dump, start_dump
 from cw_snapshot.snapshot.entering import Entrance, entrance
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.guard import Guard, NoGuardError, claim, put_right
 from cw_snapshot.snapshot.image_streams import image_streams
-from cw_snapshot.snapshot.journal import Fault, Journal, PluginStats, State
-from cw_snapshot.snapshot.memory_watch import MemoryWatch
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.memory import vm_flags
+from cw_snapshot.snapshot.memory.journal import Fault, Journal, PluginStats, State
+from cw_snapshot.snapshot.memory.shadow_pages import ShadowPages, Stream
+from cw_snapshot.snapshot.memory.task_memory import TaskMemory
+from cw_snapshot.snapshot.memory.vm_flags import Foresight
+from cw_snapshot.snapshot.memory.watch import MemoryWatch
 from cw_snapshot.snapshot.phases import Limits, PauseTimes
-from cw_snapshot.snapshot.predict import JobFacts
-from cw_snapshot.snapshot.shadow_pages import ShadowPages, Stream
+from cw_snapshot.snapshot.preflight import headroom, restorability
+from cw_snapshot.snapshot.preflight import rules as preflight
 from cw_snapshot.snapshot.take_errors import PauseExceededError, ShadowMakerFailedError
 from cw_snapshot.snapshot.taken_files import TakenFiles
-from cw_snapshot.snapshot.task_memory import TaskMemory
-from cw_snapshot.snapshot.tree import Tree
-from cw_snapshot.snapshot.vm_flags import Foresight
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _SPARE_ROOM = 1024
@@ -251,7 +246,7 @@ class NodeTake:
         journal, hold, session = self._journal, self._hold, self._running_session
         assert journal is not None and hold is not None and self._watch is not None
         # A clone that does not fit would have the kernel kill the job: no shadow dies first yet.
-        fits = self._watch.spare() >= room.clone_bytes(self.tree)
+        fits = self._watch.spare() >= headroom.clone_bytes(self.tree)
         refuse = 0 if fits else errno.ENOMEM
         journal.make_shadows_of([m.ns_pid for m in self.tree.living], self._threads, refuse=refuse)
         session.answer(True)
@@ -283,7 +278,7 @@ class NodeTake:
     def _copy_held(self, journal: Journal) -> None:
         """Copy the pages of every process that has no shadow, while criu holds it."""
         failed = [entry for entry in journal.entries() if entry.state is State.FAILED]
-        room.refuse_copies(m.pid for m in self.tree.living if m.ns_pid in {e.pid for e in failed})
+        headroom.refuse_copies(m.pid for m in self.tree.living if m.ns_pid in {e.pid for e in failed})
         for entry in failed:
             self._memory[entry.pid].copy_while_held()
             self.without_shadow.append(f"pid {entry.pid}: {entry.reason}")

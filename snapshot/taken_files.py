@@ -7,18 +7,16 @@ from collections.abc import Callable, Collection
 from datetime import timedelta
 from pathlib import Path
 
-from cw_snapshot.snapshot import (
-    file_evidence,
-    file_records,
-    linked_files,
-    place_evidence,
-    privileges,
-    restorability,
-)
-from cw_snapshot.snapshot.carried_files import CarriedBytes
+from cw_snapshot.snapshot import privileges
 from cw_snapshot.snapshot.describe import RootFacts
-from cw_snapshot.snapshot.file_survey import outputs_of
+from cw_snapshot.snapshot.files import evidence as file_evidence
+from cw_snapshot.snapshot.files import linked as linked_files
+from cw_snapshot.snapshot.files import place_evidence
+from cw_snapshot.snapshot.files import records as file_records
+from cw_snapshot.snapshot.files.carried import CarriedBytes
+from cw_snapshot.snapshot.files.survey import outputs_of
 from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.preflight import restorability
 
 
 class TakenFiles:

@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot.kernel import procfs
 
 PARENT = Path("/dev/shm")
 """A tmpfs on every Linux; images are written to it during the pause."""

@@ -14,7 +14,7 @@ from functools import cache
 from pathlib import Path
 
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.criu_binary import GUARDS_SINCE, Criu, bundled_criu, find_criu
+from cw_snapshot.snapshot.criu.binary import GUARDS_SINCE, Criu, bundled_criu, find_criu
 
 NEWER_BUNDLE = Path(sys.prefix) / "lib" / "cw-snapshot" / "criu-4.2"
 """Made by `scripts/test`; a user's set-up has no need of it."""

@@ -21,9 +21,9 @@ from contextlib import suppress
 from typing import Any
 
 from cw_snapshot.cli import main
-from cw_snapshot.snapshot.journal import Journal, Phase
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.launch import host_pid
-from cw_snapshot.snapshot.procfs import ProcessGoneError
+from cw_snapshot.snapshot.memory.journal import Journal, Phase
 from cw_snapshot.snapshot.restore import NodeRestore
 from cw_snapshot.snapshot.take import NodeTake
 

@@ -15,8 +15,10 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.jobs import JobRecord, JobState, JobStore
-from cw_snapshot.snapshot import procfs, shadows, tree, work_folder
+from cw_snapshot.coordinator.records.jobs import JobRecord, JobState, JobStore
+from cw_snapshot.snapshot import work_folder
+from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.memory import shadows
 from cw_snapshot.storage.repository import Repository
 from cw_snapshot.storage.urls import open_backend
 from cw_snapshot.storage.verify import verify_snapshot

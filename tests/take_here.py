@@ -10,10 +10,10 @@ from datetime import timedelta
 
 import pytest
 
-from cw_snapshot.coordinator.jobs import JobRecord
+from cw_snapshot.coordinator.lead.take import TakeReport, TakeRequest, take
+from cw_snapshot.coordinator.records.jobs import JobRecord
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.take import TakeReport, TakeRequest, take
-from cw_snapshot.snapshot.journal import Fault
+from cw_snapshot.snapshot.memory.journal import Fault
 from cw_snapshot.snapshot.take import NodeTake
 from cw_snapshot.storage.repository import Repository
 from cw_snapshot.storage.writer import WriteStats

@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any
 
 from cw_snapshot.snapshot.describe import SCHEMA
-from cw_snapshot.snapshot.file_records import FileRecord
+from cw_snapshot.snapshot.files.records import FileRecord
 
 
 def tree_facts(**others: Any) -> dict[str, Any]:

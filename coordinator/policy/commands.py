@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from cw_snapshot.coordinator import deadlines
+from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.errors import ExitCode
 
 OURS = (sys.executable, "-I", "-m", "cw_snapshot.cli")

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
+from cw_snapshot.coordinator.lead.wrong_clocks import notes_of_job
 from cw_snapshot.coordinator.policy import due
 from cw_snapshot.coordinator.policy.clocks import Now
 from cw_snapshot.coordinator.policy.document import PolicyDocument
@@ -15,7 +16,6 @@ from cw_snapshot.coordinator.policy.interval import Choice, cost
 from cw_snapshot.coordinator.policy.keeping import verdicts
 from cw_snapshot.coordinator.policy.memory import JobMemory, Task
 from cw_snapshot.coordinator.policy.rules import Job, Rules, assign, interval, retention_policy, timing
-from cw_snapshot.coordinator.wrong_clocks import notes_of_job
 from cw_snapshot.storage.repository import Repository
 from cw_snapshot.storage.retention import Verdict
 

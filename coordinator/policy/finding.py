@@ -8,10 +8,10 @@ from dataclasses import replace
 from datetime import datetime
 
 from cw_snapshot.coordinator.allocation import Ends
-from cw_snapshot.coordinator.cluster_records import ClusterJobs
-from cw_snapshot.coordinator.jobs import JobState, JobStore, readable
 from cw_snapshot.coordinator.policy.clocks import Now
 from cw_snapshot.coordinator.policy.rules import Job
+from cw_snapshot.coordinator.records.cluster_records import ClusterJobs
+from cw_snapshot.coordinator.records.jobs import JobState, JobStore, readable
 from cw_snapshot.coordinator.settings import Settings
 
 _TICKS = os.sysconf("SC_CLK_TCK")
@@ -42,8 +42,8 @@ def _of_nodes(settings: Settings, now: Now, tell: Tell) -> Iterator[Job]:
     if settings.cluster is None or not known:
         return
     # gRPC takes as much memory as all the rest of a runner.
-    from cw_snapshot.coordinator.cluster import Cluster
-    from cw_snapshot.coordinator.cluster_jobs import may_run
+    from cw_snapshot.coordinator.lead.cluster import Cluster
+    from cw_snapshot.coordinator.lead.cluster_jobs import may_run
 
     cluster = Cluster.load(settings.cluster)
     for job in known:

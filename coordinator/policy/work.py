@@ -16,7 +16,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.leftovers import recover_dead_operations
+from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
 from cw_snapshot.coordinator.policy import commands
 from cw_snapshot.coordinator.policy.commands import OURS, PATIENT, Ended
 from cw_snapshot.coordinator.policy.document import Command, Retention

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from cw_snapshot.cli import main
-from cw_snapshot.coordinator.jobs import JobRecord, JobStore
+from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore
 from cw_snapshot.storage.broker import LocalBroker
 from cw_snapshot.storage.commit import NodeManifest
 from cw_snapshot.storage.repository import Repository

@@ -6,7 +6,7 @@ import pytest
 
 from cw_snapshot.cli import doctor_cmd
 from cw_snapshot.cli.doctor_cmd import as_finding, exit_code
-from cw_snapshot.coordinator.leftovers import Leftover
+from cw_snapshot.coordinator.node.leftovers import Leftover
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.guard import JobHarmedError

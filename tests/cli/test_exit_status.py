@@ -10,7 +10,7 @@ import pytest
 
 from cw_snapshot.cli.command import Command
 from cw_snapshot.cli.main import main
-from cw_snapshot.coordinator.jobs import JobRecord
+from cw_snapshot.coordinator.records.jobs import JobRecord
 from tests.cli.conftest import Run
 
 ON_REPOSITORIES = (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cw_snapshot.coordinator.jobs import JobRecord
+from cw_snapshot.coordinator.records.jobs import JobRecord
 from tests.cli.conftest import Run
 
 

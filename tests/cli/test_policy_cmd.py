@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.jobs import JobRecord, JobStore
 from cw_snapshot.coordinator.policy.clocks import Now
 from cw_snapshot.coordinator.policy.memory import JobMemory, Memory
 from cw_snapshot.coordinator.policy.runner import only_runner
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore
+from cw_snapshot.snapshot.kernel import procfs
 from tests.cli.conftest import Run
 
 POLICY = """\

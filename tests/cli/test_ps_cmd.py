@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.cli.command import Context
-from cw_snapshot.coordinator import cluster_jobs
-from cw_snapshot.coordinator.cluster_records import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.jobs import JobRecord, JobStore
-from cw_snapshot.coordinator.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.lead import cluster_jobs
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore
 from tests.cli.conftest import Run
 
 

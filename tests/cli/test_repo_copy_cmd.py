@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.coordinator.node.storing import share_memory
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.storing import share_memory
 from cw_snapshot.storage.commit import Commit
 from cw_snapshot.storage.copying import SnapshotCopier
 from cw_snapshot.storage.errors import StoreUnreachableError

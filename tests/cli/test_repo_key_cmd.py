@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.cli import passphrases
-from cw_snapshot.coordinator.start import caller_environment
+from cw_snapshot.coordinator.node.start import caller_environment
 from cw_snapshot.storage import keys
 from tests.cli.conftest import Run
 

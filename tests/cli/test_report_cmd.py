@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator import report_bundle
-from cw_snapshot.coordinator.jobs import JobRecord
-from cw_snapshot.coordinator.operations import operation
+from cw_snapshot.coordinator.inspect import report_bundle
+from cw_snapshot.coordinator.records.jobs import JobRecord
+from cw_snapshot.coordinator.records.operations import operation
 from cw_snapshot.coordinator.settings import Settings
 from tests.cli.conftest import Run
 

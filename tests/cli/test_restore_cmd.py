@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.cli.restore_cmd import join_redirect, parse_files, print_decisions, tree_text
-from cw_snapshot.snapshot.file_rules import FilePolicy
+from cw_snapshot.snapshot.files.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.storage.commit import SnapshotRef
 from cw_snapshot.storage.marks import mark_bad

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.jobs import JobRecord
+from cw_snapshot.coordinator.records.jobs import JobRecord
 from cw_snapshot.storage.pins import list_pins
 from cw_snapshot.storage.repository import Repository
 from tests.cli.conftest import Run

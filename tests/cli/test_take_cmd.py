@@ -10,11 +10,11 @@ import pytest
 
 from cw_snapshot.cli.take_cmd import pause_warning
 from cw_snapshot.cli.take_report import print_plan, print_report
-from cw_snapshot.coordinator.cluster_records import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.jobs import JobRecord
-from cw_snapshot.coordinator.take_report import Collapsing, TakeReport
-from cw_snapshot.snapshot.collapse import Collapse
-from cw_snapshot.snapshot.predict import ForkSize, JobFacts, Pace, PauseParts, Prediction, Rates, predict
+from cw_snapshot.coordinator.node.take_report import Collapsing, TakeReport
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs import JobRecord
+from cw_snapshot.snapshot.cost.collapse import Collapse
+from cw_snapshot.snapshot.cost.predict import ForkSize, JobFacts, Pace, PauseParts, Prediction, Rates, predict
 from tests.cli.conftest import Run
 
 FACTS = JobFacts(

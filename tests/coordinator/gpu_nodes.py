@@ -22,22 +22,25 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator import cluster_take, deadlines
-from cw_snapshot.coordinator.barrier import GPU_TAKE, Barrier, Member, Outcome, Phase
-from cw_snapshot.coordinator.conduct import Conductor
-from cw_snapshot.coordinator.gpu_node_take import GpuTakeWork
-from cw_snapshot.coordinator.node_links import Arrived, Ended, NodeLinks
-from cw_snapshot.coordinator.node_worker import Worker
+from cw_snapshot.coordinator.lead import cluster_take
+from cw_snapshot.coordinator.lead.agent_links import Arrived, Ended, NodeLinks
+from cw_snapshot.coordinator.lead.conduct import Conductor
+from cw_snapshot.coordinator.node.gpu_take import GpuTakeWork
+from cw_snapshot.coordinator.node.worker import Worker
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import GPU_TAKE, Barrier, Member, Outcome, Phase
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.frames import Frames
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.wire.frames import Frames
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import gpu_restore, gpu_take, preflight, procfs, tree
-from cw_snapshot.snapshot.criu_binary import find_criu
-from cw_snapshot.snapshot.gpu_cuda import CudaBackend
+from cw_snapshot.snapshot import gpu_restore, gpu_take
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu_take import GpuNodeTake
+from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.phases import PauseTimes
+from cw_snapshot.snapshot.preflight import rules as preflight
 from cw_snapshot.snapshot.take import NodeTake
 from tests import fake_gpu
 from tests.engine import eventually

@@ -14,16 +14,19 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.barrier import Phase
+from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import gpu_cuda, gpu_inventory, gpu_restore, procfs, tree
-from cw_snapshot.snapshot.criu_binary import find_criu
-from cw_snapshot.snapshot.file_rules import Decision, FilePolicy
+from cw_snapshot.snapshot import gpu_restore
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.files.rules import Decision, FilePolicy
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.gpu_backend import GpuStepFailedError
-from cw_snapshot.snapshot.gpu_cuda import CudaBackend
+from cw_snapshot.snapshot.gpu import cuda as gpu_cuda
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu_restore import GpuNodeRestore, GpuNotRestoredError
 from cw_snapshot.snapshot.gpu_take import GpuNodeTake
+from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.restore import NodeRestore
 from tests import fake_gpu
 from tests.build import compile_c

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot import procfs
-from cw_snapshot.snapshot.vm_flags import write_table
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.memory.vm_flags import write_table
 
 pytestmark = pytest.mark.root
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import alive, eventually
 
 pytestmark = pytest.mark.root

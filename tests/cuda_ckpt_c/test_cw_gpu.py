@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot.kernel import procfs
 from tests import fake_gpu
 from tests.cuda_ckpt_c.hold import LIMIT, PATIENT, SHORT, Hold, call, computes_on
 from tests.engine import eventually

@@ -30,11 +30,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 # Each of the three imports what it is, and no more: hundreds of workers are started.
-from cw_snapshot.coordinator.barrier import Phase
-from cw_snapshot.snapshot.procfs import ProcessGoneError, thread_states
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError, thread_states
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.node_links import Arrived, NodeLinks
+    from cw_snapshot.coordinator.lead.agent_links import Arrived, NodeLinks
 
 
 def stop_wholly(pid: int) -> None:
@@ -47,7 +47,7 @@ def stop_wholly(pid: int) -> None:
 
 def strike(victim: str, work: Any) -> bool:
     """Returns whether there was somebody to strike."""
-    from cw_snapshot.coordinator.node_take import TakeWork
+    from cw_snapshot.coordinator.node.take import TakeWork
     from cw_snapshot.lab.plan import MANAGEMENT
     from cw_snapshot.snapshot.launch import host_pid
 
@@ -129,9 +129,9 @@ def _strike_command(victim: str) -> None:
 
 def arrange_command(victim: str, side: str, phase: str) -> None:
     """Have something happen to the coordinator at its moment."""
-    from cw_snapshot.coordinator.conduct import Conductor
-    from cw_snapshot.coordinator.node_links import NodeLinks
-    from cw_snapshot.coordinator.wire import agent_pb2 as wire
+    from cw_snapshot.coordinator.lead.agent_links import NodeLinks
+    from cw_snapshot.coordinator.lead.conduct import Conductor
+    from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
     from cw_snapshot.storage.repository import Repository
 
     struck: list[str] = []
@@ -163,9 +163,9 @@ def arrange_command(victim: str, side: str, phase: str) -> None:
 def main(words: Sequence[str]) -> int:
     kind, faults, *rest = words
     if kind == "worker":
-        from cw_snapshot.coordinator import node_worker
-        from cw_snapshot.coordinator.node_restore import RestoreWork
-        from cw_snapshot.coordinator.node_take import TakeWork
+        from cw_snapshot.coordinator.node import worker as node_worker
+        from cw_snapshot.coordinator.node.restore import RestoreWork
+        from cw_snapshot.coordinator.node.take import TakeWork
 
         with suppress(FileNotFoundError):
             arrange(TakeWork, Path(faults), rest[1])
@@ -178,7 +178,7 @@ def main(words: Sequence[str]) -> int:
         arrange_command(faults, rest[0], rest[1])
         cli.arguments = lambda: rest[2:]
     else:
-        from cw_snapshot.coordinator import agent
+        from cw_snapshot.coordinator.node import agent
 
         agent._WORKER = (__file__, "worker", faults)  # type: ignore[assignment]
         cli.arguments = lambda: ["agent", *rest]

@@ -15,7 +15,8 @@ import pytest
 
 from cw_snapshot.lab import agents, namespaces
 from cw_snapshot.lab.plan import MANAGEMENT
-from cw_snapshot.snapshot import shadows, work_folder
+from cw_snapshot.snapshot import work_folder
+from cw_snapshot.snapshot.memory import shadows
 from tests.engine import Engine, eventually
 from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.conftest import MakeLab

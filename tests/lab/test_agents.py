@@ -12,14 +12,15 @@ from typing import Any
 import grpc
 import pytest
 
-from cw_snapshot.coordinator import agent, tls
-from cw_snapshot.coordinator.agent import NotCoordinatorError
-from cw_snapshot.coordinator.cluster import AgentClient, Cluster, ClusterFileError, NodeUnreachableError
-from cw_snapshot.coordinator.node_links import Ended, NodeLinks
-from cw_snapshot.coordinator.tls import CertificateError, Identity
-from cw_snapshot.coordinator.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.wire import service
-from cw_snapshot.coordinator.wire.remote_errors import RemoteError
+from cw_snapshot.coordinator.lead.agent_links import Ended, NodeLinks
+from cw_snapshot.coordinator.lead.cluster import AgentClient, Cluster, ClusterFileError, NodeUnreachableError
+from cw_snapshot.coordinator.node import agent
+from cw_snapshot.coordinator.node.agent import NotCoordinatorError
+from cw_snapshot.coordinator.protocol import tls
+from cw_snapshot.coordinator.protocol.tls import CertificateError, Identity
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire import service
+from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
 from cw_snapshot.errors import CwError
 from cw_snapshot.lab import agents, certificates, labs
 from cw_snapshot.lab.labs import Lab

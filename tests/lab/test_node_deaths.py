@@ -9,7 +9,7 @@ from itertools import product
 
 import pytest
 
-from cw_snapshot.coordinator.barrier import RESTORE, TAKE
+from cw_snapshot.coordinator.protocol.barrier import RESTORE, TAKE
 from cw_snapshot.lab import agents
 from tests.engine import Engine, eventually
 from tests.lab.conftest import Losses, MakeLab

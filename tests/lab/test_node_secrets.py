@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.cluster import Cluster
-from cw_snapshot.coordinator.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.lead.cluster import Cluster
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
 from tests.lab.test_agents import refused

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from cw_snapshot.lab import namespaces
 from cw_snapshot.lab.labs import Lab
-from cw_snapshot.snapshot import procfs, tree
+from cw_snapshot.snapshot.kernel import procfs, tree
 from tests.engine import Engine, alive, eventually
 from tests.programs.catalog import Program
 

@@ -12,12 +12,14 @@ from unittest.mock import patch
 
 import pytest
 
-from cw_snapshot.coordinator.jobs import JobState
-from cw_snapshot.snapshot import containers, procfs, surroundings, tree
-from cw_snapshot.snapshot.criu_binary import find_criu
+from cw_snapshot.coordinator.records.jobs import JobState
+from cw_snapshot.snapshot import containers
+from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.entering import entrance
+from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.native import plugin_path
-from cw_snapshot.snapshot.preflight import PreflightRefusedError
+from cw_snapshot.snapshot.preflight import surroundings
+from cw_snapshot.snapshot.preflight.rules import PreflightRefusedError
 from tests.engine import COMMAND, COUNTER, Done, Engine, consecutive, eventually
 
 pytestmark = pytest.mark.root

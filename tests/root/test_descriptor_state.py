@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import Engine, eventually
 
 pytestmark = pytest.mark.root

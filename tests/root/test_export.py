@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot.kernel import procfs
 from tests.criu_variants import criu_of
 from tests.engine import Engine, consecutive, eventually
 

@@ -11,9 +11,10 @@ from unittest.mock import ANY
 
 import pytest
 
-from cw_snapshot.snapshot import job_facts, procfs, tree
-from cw_snapshot.snapshot.pagemap import Pagemap, supported_categories
-from cw_snapshot.snapshot.predict import JobFacts, Pace, Rates, predict
+from cw_snapshot.snapshot.cost import job_facts
+from cw_snapshot.snapshot.cost.predict import JobFacts, Pace, Rates, predict
+from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.kernel.pagemap import Pagemap, supported_categories
 from tests.build import compile_c
 from tests.engine import COUNTING_PINS, eventually
 

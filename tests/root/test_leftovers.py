@@ -10,8 +10,8 @@ from contextlib import suppress
 
 import pytest
 
-from cw_snapshot.coordinator import leftovers
-from cw_snapshot.coordinator.leftovers import find_leftovers
+from cw_snapshot.coordinator.node import leftovers
+from cw_snapshot.coordinator.node.leftovers import find_leftovers
 from cw_snapshot.snapshot import work_folder
 from cw_snapshot.snapshot.work_folder import WorkFolder
 from tests.engine import Engine, eventually, states

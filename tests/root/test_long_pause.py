@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.coordinator.take_errors import SnapshotLostError
+from cw_snapshot.coordinator.node.take_errors import SnapshotLostError
 from cw_snapshot.snapshot.take import NodeTake
 from tests.engine import Engine
 from tests.take_here import take_here

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot import procfs, tree
+from cw_snapshot.snapshot.kernel import procfs, tree
 from tests.engine import Engine, eventually
 from tests.take_here import after, take_here
 

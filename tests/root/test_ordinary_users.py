@@ -12,10 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.deadlines import JobSize, take_limits
+from cw_snapshot.coordinator.protocol.deadlines import JobSize, take_limits
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot import launch, linked_files, procfs, tree, work_folder
-from cw_snapshot.snapshot.criu_binary import find_criu
+from cw_snapshot.snapshot import launch, work_folder
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.files import linked as linked_files
+from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.take import NodeTake
 from tests.engine import COMMAND, Done, Engine, alive, eventually

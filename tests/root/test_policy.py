@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.storage.repository import Repository
 from tests.engine import COUNTER, Engine, consecutive, eventually
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.jobs import JobRecord, JobStore
-from cw_snapshot.coordinator.restore import RestoreRequest, restore
+from cw_snapshot.coordinator.lead.restore import RestoreRequest, restore
+from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
+from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.start import StartRequest, caller_environment, start_job
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.storage.repository import Repository
 from tests.engine import COMMAND, COUNTER, Engine, eventually
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import COMMAND, Engine, eventually, states
 
 pytestmark = pytest.mark.root

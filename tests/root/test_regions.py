@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import Engine, eventually
 from tests.groups import control_group
 

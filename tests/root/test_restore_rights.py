@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.restore import RestoreRequest, restore
+from cw_snapshot.coordinator.lead.restore import RestoreRequest, restore
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot import restore as node_restore

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot import cgroups, procfs
+from cw_snapshot.snapshot.kernel import cgroups, procfs
 from tests.engine import COMMAND, COUNTING_PINS, Engine, consecutive, eventually, shadows_of, states
 from tests.groups import control_group
 from tests.root.test_stops import paused_and_gone

@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.deadlines import JobSize, take_limits
+from cw_snapshot.coordinator.protocol.deadlines import JobSize, take_limits
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot import procfs, tree
-from cw_snapshot.snapshot.criu_binary import find_criu
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.kernel.tree import StopTimeoutError
 from cw_snapshot.snapshot.take import NodeTake
-from cw_snapshot.snapshot.tree import StopTimeoutError
 from tests.engine import COUNTER, Engine, alive, eventually, shadows_of, states
 from tests.take_here import after, take_here
 

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.deadlines import JobSize, take_limits
-from cw_snapshot.snapshot import procfs, tree
-from cw_snapshot.snapshot.criu_binary import find_criu
+from cw_snapshot.coordinator.protocol.deadlines import JobSize, take_limits
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.take import NodeTake
 from tests.engine import COUNTER, Engine, consecutive, eventually
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot import images
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.images import ImagedTask
 from cw_snapshot.snapshot.describe import imaged_process
-from cw_snapshot.snapshot.images import ImagedTask
 
 CORE_MAGIC = struct.pack("<II", 0x54564319, 0x55053847)
 TASK = ImagedTask(7, 2, 2, 2, (7, 8, 9))

@@ -10,28 +10,24 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator import cluster_jobs
-from cw_snapshot.coordinator.cluster_records import ClusterJob
-from cw_snapshot.coordinator.start import StartRequest
-from cw_snapshot.snapshot import (
-    gpu_cuda,
-    gpu_environment,
-    gpu_findings,
-    gpu_inventory,
-    machine_checks,
-    preflight,
-    procfs,
-    tree,
-)
-from cw_snapshot.snapshot.criu_binary import find_criu
-from cw_snapshot.snapshot.file_rules import FilePolicy
+from cw_snapshot.coordinator.lead import cluster_jobs
+from cw_snapshot.coordinator.node.start import StartRequest
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.files.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.gpu_backend import AmdBackend, GpuStepFailedError, Needs
-from cw_snapshot.snapshot.gpu_cuda import CudaBackend
-from cw_snapshot.snapshot.gpu_inventory import Gpu, NoInventoryError
+from cw_snapshot.snapshot.gpu import cuda as gpu_cuda
+from cw_snapshot.snapshot.gpu import environment as gpu_environment
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu.backend import AmdBackend, GpuStepFailedError, Needs
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.gpu.inventory import Gpu, NoInventoryError
 from cw_snapshot.snapshot.gpu_restore import GpuDriverTooOldError, GpuNodeRestore, GpusDifferError, pairs
-from cw_snapshot.snapshot.preflight import ProcessFacts
-from cw_snapshot.snapshot.procfs import Descriptor
+from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.kernel.procfs import Descriptor
+from cw_snapshot.snapshot.preflight import gpu_findings, machine_checks
+from cw_snapshot.snapshot.preflight import rules as preflight
+from cw_snapshot.snapshot.preflight.rules import ProcessFacts
 from cw_snapshot.snapshot.restore import NodeRestore
 from tests import fake_gpu
 

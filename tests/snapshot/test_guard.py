@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot import procfs, tree
 from cw_snapshot.snapshot.guard import claim
+from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.work_folder import folders_in_use
 
 pytestmark = pytest.mark.root

@@ -7,8 +7,10 @@ import stat
 import struct
 from pathlib import Path
 
-from cw_snapshot.snapshot import file_records, ghosts, images
-from cw_snapshot.snapshot.criu_binary import Criu
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.files import ghosts
+from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.restore import NodeRestore
 
 _HEADER = struct.pack("<II", 0x54564319, 0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import host_pid
 
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot import place_evidence, place_restore
-from cw_snapshot.snapshot.file_rules import Act
-from cw_snapshot.snapshot.place_evidence import Need, Place
+from cw_snapshot.snapshot.files import place_evidence, place_restore
+from cw_snapshot.snapshot.files.place_evidence import Need, Place
+from cw_snapshot.snapshot.files.rules import Act
 from tests.tree_facts import tree_facts
 
 FOLDER, FIFO, SOCKET = stat.S_IFDIR | 0o755, stat.S_IFIFO | 0o600, stat.S_IFSOCK | 0o600

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot import containers
-from cw_snapshot.snapshot.criu_binary import Criu
+from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.findings import Severity
 from cw_snapshot.snapshot.platform_facts import differences, facts
 

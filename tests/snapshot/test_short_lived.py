@@ -9,10 +9,16 @@ from contextlib import suppress
 
 import pytest
 
-from cw_snapshot.snapshot import carried_files, describe, job_facts, preflight, procfs, surroundings, vm_flags
-from cw_snapshot.snapshot.criu_binary import Criu
-from cw_snapshot.snapshot.pagemap import Pagemap
-from cw_snapshot.snapshot.tree import Member, Tree
+from cw_snapshot.snapshot import describe
+from cw_snapshot.snapshot.cost import job_facts
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.files import carried as carried_files
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.pagemap import Pagemap
+from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.memory import vm_flags
+from cw_snapshot.snapshot.preflight import rules as preflight
+from cw_snapshot.snapshot.preflight import surroundings
 
 
 class Child:

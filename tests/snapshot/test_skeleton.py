@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot import images
-from cw_snapshot.snapshot.images import ImageDamagedError
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.images import ImageDamagedError
 from cw_snapshot.snapshot.skeleton import _PID_ROOM, enter_anew, pid_floor
 
 

@@ -16,7 +16,6 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.allocation import Ends
-from cw_snapshot.coordinator.jobs import JobStore, new_record
 from cw_snapshot.coordinator.policy import runner as runner_module
 from cw_snapshot.coordinator.policy.clocks import Now
 from cw_snapshot.coordinator.policy.document import PolicyDocument
@@ -27,10 +26,11 @@ from cw_snapshot.coordinator.policy.metrics import Metrics
 from cw_snapshot.coordinator.policy.rules import Job, Rules
 from cw_snapshot.coordinator.policy.runner import PRUNE, PolicyRunsError, Runner, Surroundings, only_runner
 from cw_snapshot.coordinator.policy.work import Work
+from cw_snapshot.coordinator.records.jobs import JobStore, new_record
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import make_private
 from cw_snapshot.errors import UsageError
-from cw_snapshot.snapshot import procfs
+from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import Launched
 from cw_snapshot.storage.prune import GRACE
 

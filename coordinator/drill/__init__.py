@@ -1,0 +1,4 @@
+"""Trial restores in isolation.
+
+Never touches the running job or its files.
+"""

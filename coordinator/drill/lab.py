@@ -1,0 +1,100 @@
+"""A drill of a job on several nodes: they are played by a lab, inside the drill's isolation."""
+
+from __future__ import annotations
+
+import json
+import secrets
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from cw_snapshot.coordinator.drill.isolation import empty_folders
+from cw_snapshot.coordinator.lead import cluster_restore
+from cw_snapshot.coordinator.lead.cluster import Cluster
+from cw_snapshot.coordinator.lead.cluster_restore import ClusterRestoreRequest
+from cw_snapshot.coordinator.node.storing import share_memory, tree_writer
+from cw_snapshot.coordinator.records.jobs import JobStore, tree_store
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.storage.commit import Commit
+from cw_snapshot.storage.copying import SnapshotCopier
+from cw_snapshot.storage.keys import KeyFile
+from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.urls import open_backend
+
+_LAB = "drill"
+_KEY_BYTES = 32
+
+
+class NoDrillLabError(CwError):
+    """The lab for the drill did not come up.
+
+    Fix: see what it says; `cw-snapshot lab up` has to work on this machine.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+def local_copy(repository: Repository, commit: Commit, folder: Path, settings: Settings) -> Repository:
+    """The snapshot in a repository of its own, in a new folder, with a key that nobody will know.
+
+    The nodes of the drill have no way to the store.
+    """
+    key = KeyFile(secrets.token_bytes(_KEY_BYTES), "the drill's own")
+    target = Repository.init(open_backend(folder, create=True), keys=[key])
+    writing, limits = share_memory(settings)
+    copier = SnapshotCopier(
+        repository,
+        target,
+        lambda broker: tree_writer(target, broker, writing, lambda _: None),
+        threads=settings.threads,
+        limits=limits,
+    )
+    copier.copy(commit)
+    return target
+
+
+def restore_on_lab(
+    commit: Commit, repository: Repository, url: str, settings: Settings
+) -> tuple[list[JobStore], list[str]]:
+    """Restore a job on as many nodes of a new lab as it had trees. Only where nothing of it can get out.
+
+    :param url: of the repository, as the nodes reach it.
+    :returns: the records of its trees, and files that had to be used as they are now.
+    """
+    empty_folders([Path("/run/netns"), Path("/run/cw-snapshot")])
+    words = ["lab", "up", "--lab", _LAB, "--nodes", str(len(commit.nodes)), "--nics", "1", "--json"]
+    done = subprocess.run(
+        [sys.executable, "-I", "-m", "cw_snapshot.cli", *words], capture_output=True, text=True, check=False
+    )
+    if done.returncode:
+        raise NoDrillLabError(evidence=done.stderr.splitlines())
+    nodes = [node["node"] for node in json.loads(done.stdout)["nodes"]]
+    lab = Path("/run/cw-snapshot/labs") / _LAB
+    cluster = Cluster.load(lab / "cluster.json")
+    changed = _restore(commit, repository, url, settings, cluster, nodes)
+    return [tree_store(lab / "nodes" / node, number) for number, node in enumerate(nodes)], changed
+
+
+def _restore(
+    commit: Commit,
+    repository: Repository,
+    url: str,
+    settings: Settings,
+    cluster: Cluster,
+    nodes: Sequence[str],
+) -> list[str]:
+    """Cut files back where that is possible, else use them as they are; returns what was said of those."""
+    changed: list[str] = []
+    for files in (FilePolicy.REWIND, FilePolicy.KEEP):
+        request = ClusterRestoreRequest(commit.ref, nodes, files)
+        try:
+            cluster_restore.restore(request, cluster, repository, url, settings, lambda *_: None)
+            break
+        except CwError as error:
+            if files is FilePolicy.KEEP or error.code != "files-differ":
+                raise
+            changed = error.evidence
+    return changed

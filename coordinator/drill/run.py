@@ -1,0 +1,173 @@
+"""A drill: a snapshot is restored where it can harm nothing, runs for a while, and is thrown away.
+
+The command begins itself anew in namespaces of pids and mounts, so that its end ends everything. Inside:
+
+    files     nothing that is written stays, shared memory is empty (:mod:`isolation`)
+    store     threads that stay outside speak with it (:mod:`outside`)
+    network   a new namespace with nothing but the addresses that the job had
+    nodes     several are played by a lab in there (:mod:`drill_lab`)
+    restore   the usual one, with a state directory of its own
+    watch     does every rank use its processor? (:mod:`drill_watch`)
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import signal
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.drill.host_store import OutsideBackend, leave_network
+from cw_snapshot.coordinator.drill.isolation import Cover, isolate_files, own_addresses
+from cw_snapshot.coordinator.drill.lab import local_copy, restore_on_lab
+from cw_snapshot.coordinator.drill.watch import DrillReport, watch
+from cw_snapshot.coordinator.lead.restore import RestoreProgress, RestoreRequest, is_of_cluster, restore
+from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.records.jobs import JobStore
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import make_private
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.snapshot.files.survey import FilesDifferError
+from cw_snapshot.snapshot.kernel import cgroups
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import TreeGoneError
+from cw_snapshot.snapshot.kernel.tree import find as find_tree
+from cw_snapshot.storage.commit import Commit
+from cw_snapshot.storage.repository import Repository
+
+_MIB = 1 << 20
+_SHARE = 0.8
+"""Of the memory that is left: the job itself may go on, and grow."""
+_STORE_THREADS = 4
+"""Beside those that read pages."""
+_KEPT = timedelta(days=7)
+"""Logs of a drill that failed."""
+_NOWHERE = ("127.", "0.0.0.0", "::", "?")  # noqa: S104
+"""How addresses begin that every namespace has, or none."""
+
+
+class NoRoomForDrillError(CwError):
+    """A drill of {snapshot} needs {needed} MiB of memory, and {available} MiB are left here; a job that runs
+    might be killed for it.
+
+    Fix: drill on another machine that reaches the store, or when the job does not run.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class NoProgressError(CwError):
+    """{snapshot} was restored, but the job does not go on as it should.
+
+    Fix: see what the job printed in {folder}; a job that needs the network outside can't pass a drill.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+def refuse_to_crowd(commit: Commit) -> None:
+    """:raises NoRoomForDrillError: what runs here would be short of memory."""
+    needed = commit.summary.get("take", {}).get("pages", {}).get("seen_bytes", 0)
+    available = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
+    if needed > _SHARE * available:
+        raise NoRoomForDrillError(
+            snapshot=commit.snapshot, needed=needed // _MIB, available=available // _MIB
+        )
+
+
+def die_first(pids: Iterable[int]) -> None:
+    """If memory runs out nevertheless, let the kernel kill these before any other process."""
+    for pid in pids:
+        with suppress(OSError):  # it has ended
+            Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
+
+
+def isolated_command(words: Sequence[str]) -> list[str]:
+    """The words that run a command where it can be the first process, and its end the end of all others."""
+    options = ["--mount", "--propagation=private", "--pid", "--mount-proc", "--fork", "--kill-child"]
+    return ["unshare", *options, "--", *words]
+
+
+def drill(
+    token: str, opened: Repository, settings: Settings, run_for: timedelta, progress: RestoreProgress
+) -> DrillReport:
+    """Restore a snapshot, watch it run, and end it. Only behind :func:`isolated_command`.
+
+    :raises NoProgressError: a rank does nothing, or has ended.
+    """
+    backend = OutsideBackend(opened.backend, settings.threads + _STORE_THREADS)
+    repository = Repository(backend, opened.config, opened.opened_by)
+    ref = repository.find(token)
+    commit = repository.read_commit(ref)
+    refuse_to_crowd(commit)
+    die_first([os.getpid()])
+    _forget_old(settings.state_dir / "drills")
+    folder = make_private(settings.state_dir / "drills" / f"{ref.snapshot}.{secrets.token_hex(4)}")
+    report = DrillReport(ref.job, ref.snapshot)
+    begun = time.monotonic()
+    url = settings.repository or ""
+    if is_of_cluster(commit) and "://" in url:
+        url = str(folder / "repository")
+        repository = local_copy(repository, commit, Path(url), settings)
+    covers = isolate_files(make_private(folder / "memory"), [folder.parent])
+    report.read_only = [place for place, cover in covers.items() if cover is Cover.READ_ONLY]
+    leave_network()
+    inside = replace(settings, state_dir=folder, repository=url)
+    if is_of_cluster(commit):
+        own_addresses([])
+        stores, report.changed_files = restore_on_lab(commit, repository, url, inside)
+    else:
+        stores = [JobStore(folder)]
+        report.changed_files = _restore(commit, repository, inside, progress)
+    report.restore_seconds = round(time.monotonic() - begun, 3)
+    for store in stores:  # they have the score that the job had
+        with suppress(TreeGoneError, ProcessGoneError):
+            die_first(member.pid for member in find_tree(store.find(ref.job).record.root_pid).living)
+    watch(report, stores, run_for)
+    if report.problems:
+        for number, store in enumerate(stores):
+            with suppress(OSError):  # what was written elsewhere is gone with us
+                shutil.copyfile(store.find(ref.job).record.log, folder / f"output.{number}.log")
+        raise NoProgressError(snapshot=ref.snapshot, folder=folder, evidence=report.problems)
+    for store in stores:
+        with suppress(OSError):
+            os.kill(store.find(ref.job).record.init, signal.SIGKILL)
+    shutil.rmtree(folder, ignore_errors=True)
+    return report
+
+
+def _restore(
+    commit: Commit, repository: Repository, settings: Settings, progress: RestoreProgress
+) -> list[str]:
+    """Restore a job of one node. Files are cut back where that is possible, else used as they are; returns
+    what was said of those."""
+    own_addresses(_addresses(open_tree(repository, commit.nodes[0].ref).metadata["sockets"]))
+    store, changed = JobStore(settings.state_dir), list[str]()
+    try:
+        restore(RestoreRequest(commit.ref, FilePolicy.REWIND), store, repository, settings, progress)
+    except FilesDifferError as error:
+        changed = error.evidence
+        restore(RestoreRequest(commit.ref, FilePolicy.KEEP), store, repository, settings, progress)
+    return changed
+
+
+def _forget_old(drills: Path) -> None:
+    """What drills that failed have left, when nobody looked at it for long."""
+    with suppress(OSError):
+        for folder in drills.iterdir():
+            if time.time() - folder.stat().st_mtime > _KEPT.total_seconds():
+                shutil.rmtree(folder, ignore_errors=True)
+
+
+def _addresses(sockets: Sequence[Mapping[str, Any]]) -> set[str]:
+    """Those that the job had on the network."""
+    found = {s["local"].rpartition(":")[0] for s in sockets if s["kind"] in ("tcp", "udp")}
+    return {address for address in found if address and not address.startswith(_NOWHERE)}

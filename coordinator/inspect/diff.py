@@ -1,0 +1,141 @@
+"""What changed between two snapshots: nodes, processes, mappings, files, environment, pages. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, Generic, TypeVar
+
+from cw_snapshot.coordinator.inspect.view import FileView, ProcessView, TreeView
+from cw_snapshot.coordinator.redaction import Redactor
+from cw_snapshot.snapshot.memory.imaged import ImagedMapping
+from cw_snapshot.storage.page_diff import ChunkDiff, PageDiff, Spans, compare_chunks, compare_pages, merged
+
+T = TypeVar("T")
+H = TypeVar("H", bound=Hashable)
+Pair = tuple[T | None, T | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Change(Generic[T]):
+    """What only the first has, and only the second. What is in both but not the same is in both lists."""
+
+    went: tuple[T, ...]
+    came: tuple[T, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessDiff:
+    """A process that is in both snapshots, or in one."""
+
+    pid: Pair[int]
+    command: tuple[str, ...]
+    pages: PageDiff
+    mappings: Change[ImagedMapping]
+    environment: Change[str]
+
+
+@dataclass(frozen=True, slots=True)
+class TreeDiff:
+    """A tree that is in both snapshots, or in one."""
+
+    node: Pair[str]
+    processes: tuple[ProcessDiff, ...]
+    files: Change[FileView]
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotDiff:
+    """Two snapshots side by side."""
+
+    trees: tuple[TreeDiff, ...]
+    pages: PageDiff
+    """Of all processes; what several share counts for each."""
+    chunks: ChunkDiff
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+def changed(first: Sequence[H], second: Sequence[H]) -> Change[H]:
+    """What two lists do not have in common, in their order."""
+    before, after = set(first), set(second)
+    return Change(tuple(v for v in first if v not in after), tuple(v for v in second if v not in before))
+
+
+def pairs(first: Sequence[T], second: Sequence[T], keys: Sequence[Callable[[T], Hashable]]) -> list[Pair[T]]:
+    """Bring together what has the same first key, of the others what has the same second one, and so on,
+    in order; what is left stays alone."""
+    partner: dict[int, int] = {}
+    free = dict.fromkeys(range(len(second)))
+    for key in keys:
+        places: dict[Hashable, list[int]] = {}
+        for at in free:
+            places.setdefault(key(second[at]), []).append(at)
+        for at, one in enumerate(first):
+            if at not in partner and (found := places.get(key(one))):
+                partner[at] = found.pop(0)
+                del free[partner[at]]
+    together: list[Pair[T]] = [
+        (one, second[partner[at]] if at in partner else None) for at, one in enumerate(first)
+    ]
+    return together + [(None, second[at]) for at in free]
+
+
+def compare(first: Sequence[TreeView], second: Sequence[TreeView], redactor: Redactor | None) -> SnapshotDiff:
+    """Compare two snapshots.
+
+    Trees belong together by their nodes' names, the others in order, as a job may have moved; processes by
+    pid and command, as they come back from a restore, the others by command.
+
+    :param redactor: hides what looks secret in environments and command lines; None shows all.
+    """
+    trees = tuple(
+        _compare_trees(before, after, redactor)
+        for before, after in pairs(first, second, [lambda tree: tree.node, lambda _: ""])
+    )
+    total = PageDiff()
+    for tree in trees:
+        for process in tree.processes:
+            total = total.plus(process.pages)
+    return SnapshotDiff(trees, total, compare_chunks(_streams(first), _streams(second)))
+
+
+def _streams(trees: Iterable[TreeView]) -> list[Spans]:
+    return [stream for tree in trees for stream in tree.streams]
+
+
+def _compare_trees(before: TreeView | None, after: TreeView | None, redactor: Redactor | None) -> TreeDiff:
+    together = pairs(
+        before.processes if before else (),
+        after.processes if after else (),
+        [lambda process: (process.pid, process.command), lambda process: process.command],
+    )
+    return TreeDiff(
+        node=(before.node if before else None, after.node if after else None),
+        processes=tuple(_compare_processes(one, other, redactor) for one, other in together),
+        files=changed(before.files if before else (), after.files if after else ()),
+    )
+
+
+_NOTHING = ProcessView(0, (), (), (), merged([]))
+
+
+def _compare_processes(
+    before: ProcessView | None, after: ProcessView | None, redactor: Redactor | None
+) -> ProcessDiff:
+    one, other = before or _NOTHING, after or _NOTHING
+    command = one.command or other.command
+    # Compared as they are and hidden after that: a secret that has changed is told as changed.
+    variables = changed(one.environment, other.environment)
+    if redactor is not None:
+        command = tuple(redactor.arguments(command))
+        went, came = (tuple(redactor.environment(side)) for side in (variables.went, variables.came))
+        variables = Change(went, came)
+    return ProcessDiff(
+        pid=(before.pid if before else None, after.pid if after else None),
+        command=command,
+        pages=compare_pages(one.pages, other.pages),
+        mappings=changed(one.mappings, other.mappings),
+        environment=variables,
+    )

@@ -1,0 +1,158 @@
+"""Exporting a snapshot to folders from which criu alone restores it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+import numpy as np
+
+from cw_snapshot.coordinator.lead.placement import member_names
+from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.export.folder import PlainRestore
+from cw_snapshot.storage.commit import Commit
+from cw_snapshot.storage.manifest import ZERO, Extents
+from cw_snapshot.storage.pages import PAGE_SIZE, Run
+from cw_snapshot.storage.reader import TreeReader
+from cw_snapshot.storage.repository import Repository
+
+_PAGES = "pages/"
+"""Streams of processes' memory, by pid."""
+
+
+class ExportExistsError(CwError):
+    """{path} exists already; nothing is written over.
+
+    Fix: name another folder, or remove it.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class ExportFolderForeignError(CwError):
+    """The new folder {path} belongs to uid {uid} or is not empty; nothing was written.
+
+    Fix: export to a folder that only you can write, on a file system that keeps owners.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class ExportTooLargeError(CwError):
+    """The images need {needed} MiB, and {path} has {free} MiB free; nothing was written.
+
+    Fix: name a folder with more room, or export one node at a time with --node.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class NodeNotInSnapshotError(CwError):
+    """The snapshot {snapshot} has no node {node}.
+
+    Fix: give one of these names.
+    """
+
+    exit_code = ExitCode.NOT_FOUND
+
+
+def export_snapshot(
+    repository: Repository,
+    commit: Commit,
+    folder: Path,
+    nodes: Sequence[str] = (),
+    *,
+    threads: int,
+    phase: Callable[[str], None],
+    progress: Callable[[int, int], None],
+) -> dict[str, Path]:
+    """Write a folder of images for each node of a snapshot, by the node's name. A folder that is there is
+    whole: it gets its name last.
+
+    :param folder: where they go; it is made if it does not exist.
+    :param nodes: only these.
+    :raises ExportExistsError, ExportTooLargeError, NodeNotInSnapshotError: before anything is written.
+    """
+    names = member_names([node.node for node in commit.nodes])
+    if unknown := sorted(set(nodes) - set(names)):
+        raise NodeNotInSnapshotError(snapshot=commit.snapshot, node=unknown[0], evidence=names)
+    wanted = {
+        name: node for name, node in zip(names, commit.nodes, strict=True) if not nodes or name in nodes
+    }
+    folders = {name: folder / name for name in wanted}
+    for path in folders.values():
+        if path.exists():
+            raise ExportExistsError(path=path)
+    job = commit.summary.get("cluster_job") or commit.summary.get("job") or {}
+    index = repository.load_index()
+    readers = {name: open_tree(repository, node.ref, index=index) for name, node in wanted.items()}
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    _refuse_if_too_large(folder, readers.values())
+    for name, reader in readers.items():
+        phase(name)
+        partial = folder / f".{name}.partial"
+        shutil.rmtree(partial, ignore_errors=True)  # of an export that was killed
+        partial.mkdir(mode=0o700)
+        try:
+            with _own_folder(partial) as own:
+                plain = PlainRestore(own, reader.metadata)
+                _export_tree(reader, plain, threads, progress)
+                plain.finish(f"{commit.job}/{commit.snapshot}, node {name}", job.get("user"))
+            partial.rename(folders[name])
+        except BaseException:
+            shutil.rmtree(partial, ignore_errors=True)
+            raise
+    return folders
+
+
+@contextmanager
+def _own_folder(path: Path) -> Iterator[Path]:
+    """A path to the folder that we have just made, which nobody can redirect."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    try:
+        if os.fstat(fd).st_uid != os.geteuid() or os.listdir(fd):
+            raise ExportFolderForeignError(path=path, uid=os.fstat(fd).st_uid)
+        yield Path(f"/proc/self/fd/{fd}")
+    finally:
+        os.close(fd)
+
+
+def _refuse_if_too_large(folder: Path, readers: Iterable[TreeReader]) -> None:
+    pages = sum(
+        int(stream.extents["pages"][stream.extents["chunk"] != ZERO].sum(dtype=np.uint64))
+        for reader in readers
+        for stream in reader.streams.values()
+    )
+    space = os.statvfs(folder)
+    free = space.f_bavail * space.f_frsize
+    if pages * PAGE_SIZE > free:
+        raise ExportTooLargeError(path=folder, needed=pages * PAGE_SIZE >> 20, free=free >> 20)
+
+
+def _export_tree(
+    reader: TreeReader, plain: PlainRestore, threads: int, progress: Callable[[int, int], None]
+) -> None:
+    """Criu's images first: they tell where the memory belongs."""
+    sizes = {name: stream.size for name, stream in reader.streams.items() if stream.size is not None}
+    with ExitStack() as stack:
+        files = {name: stack.enter_context(closing(s)) for name, s in plain.file_sinks(sizes).items()}
+        reader.pour(files, threads=threads)
+    with ExitStack() as stack:
+        sinks = {}
+        for name, stream in reader.streams.items():
+            if name.startswith(_PAGES):
+                data, zeros = (_runs(stream.extents, zero=zero) for zero in (False, True))
+                sink = plain.memory_sink(int(name.removeprefix(_PAGES)), data, zeros)
+                sinks[name] = stack.enter_context(closing(sink))
+        reader.pour(sinks, threads=threads, progress=progress)
+
+
+def _runs(extents: Extents, *, zero: bool) -> list[Run]:
+    """The data extents of a stream, or its zeros, as (address, bytes)."""
+    chosen = extents[(extents["chunk"] == ZERO) == zero]
+    sizes = chosen["pages"].astype(np.int64) * PAGE_SIZE
+    return list(zip(chosen["start"].tolist(), sizes.tolist(), strict=True))

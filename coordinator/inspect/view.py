@@ -1,0 +1,108 @@
+"""A snapshot as it is compared with another: processes with their commands, mappings and pages."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.coordinator.lead.placement import member_names
+from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.snapshot.memory import family_images
+from cw_snapshot.snapshot.memory import imaged as imaged_memory
+from cw_snapshot.snapshot.memory.imaged import ImagedMapping
+from cw_snapshot.storage import page_diff
+from cw_snapshot.storage.commit import Commit
+from cw_snapshot.storage.page_diff import Spans
+from cw_snapshot.storage.reader import TreeReader
+from cw_snapshot.storage.repository import Repository
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessView:
+    """A process of a snapshot."""
+
+    pid: int
+    command: tuple[str, ...]
+    environment: tuple[str, ...]
+    mappings: tuple[ImagedMapping, ...]
+    pages: Spans
+    """All that it sees of private memory, also what it shares with its family."""
+
+
+@dataclass(frozen=True, slots=True)
+class FileView:
+    """A file that the job had open or mapped."""
+
+    path: str
+    size: int
+
+
+@dataclass(frozen=True, slots=True)
+class TreeView:
+    """The tree of one node."""
+
+    node: str
+    processes: tuple[ProcessView, ...]
+    files: tuple[FileView, ...]
+    streams: tuple[Spans, ...]
+    """All that is stored of it."""
+
+
+def view_both(
+    repository: Repository, first: Commit, second: Commit, *, threads: int
+) -> tuple[list[TreeView], list[TreeView]]:
+    """Both snapshots, with chunks that can be compared. Only small images are read."""
+    index = repository.load_index()
+    commits = (first, second)
+    readers = [[open_tree(repository, node.ref, index=index) for node in commit.nodes] for commit in commits]
+    numbers = iter(page_diff.number_chunks([reader.chunks for own in readers for reader in own]))
+    views = [
+        [
+            _view(reader, name, next(numbers), threads)
+            for reader, name in zip(own, member_names([node.node for node in commit.nodes]), strict=True)
+        ]
+        for own, commit in zip(readers, commits, strict=True)
+    ]
+    return views[0], views[1]
+
+
+def _view(reader: TreeReader, node: str, numbers: page_diff.Numbers, threads: int) -> TreeView:
+    streams = {name: page_diff.spans(stream.extents, numbers) for name, stream in reader.streams.items()}
+    files = reader.metadata["files"]
+    paths = {file["id"]: file["path"] for file in files}
+    with tempfile.TemporaryDirectory(prefix="cw-diff-") as made:
+        folder = Path(made)
+        _unpack(reader, folder, threads)
+        processes = tuple(
+            ProcessView(
+                pid=process["pid"],
+                command=tuple(process.get("cmdline") or [process.get("comm", "?")]),
+                environment=tuple(process.get("environment", [])),
+                mappings=tuple(imaged_memory.mappings(folder, process["pid"], paths)),
+                pages=_pages(folder, process["pid"], streams),
+            )
+            for process in reader.metadata["processes"]
+            if f"image/mm-{process['pid']}.img" in streams  # a zombie has none
+        )
+    different = dict.fromkeys(FileView(file["path"], file["size"]) for file in files)
+    return TreeView(node, processes, tuple(different), tuple(streams.values()))
+
+
+def _unpack(reader: TreeReader, folder: Path, threads: int) -> None:
+    """Put the images that tell of memory where they can be read."""
+    names = [name for name in reader.streams if imaged_memory.is_needed(name)]
+    (folder / family_images.FOLDER).mkdir()
+    for name, data in reader.read_files(names, threads=threads).items():
+        kind, _, file = name.partition("/")
+        place = folder / kind if kind == family_images.FOLDER else folder
+        (place / Path(file).name).write_bytes(data)
+
+
+def _pages(folder: Path, pid: int, streams: Mapping[str, Spans]) -> Spans:
+    parts = [streams[name] for name in (f"pages/{pid}",) if name in streams]
+    if share := imaged_memory.family_share(folder, pid):
+        stored = streams[f"{family_images.FOLDER}/{share.pages}"]
+        parts.append(page_diff.within(page_diff.moved(stored, share.places), share.own))
+    return page_diff.merged(parts)

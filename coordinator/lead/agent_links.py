@@ -1,0 +1,100 @@
+"""The coordinator's ends of one operation: a stream to each node, one inbox for all."""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+
+from cw_snapshot.coordinator.lead.cluster import AgentClient
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire import service
+from cw_snapshot.coordinator.protocol.wire.broker import answer
+from cw_snapshot.coordinator.protocol.wire.event_loop import event_loop, wait_for
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.interfaces import ChunkBroker
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """The stream of a node has ended."""
+
+    error: CwError | None
+    """Why, if not in good order."""
+
+
+@dataclass(frozen=True, slots=True)
+class Arrived:
+    """Something came from a node."""
+
+    node: str
+    what: wire.Vote | wire.Progress | Ended
+
+
+class NodeLinks:
+    """Streams to all nodes of an operation, by the names that the barrier has for them: a node that has
+    several trees of the job gets a stream for each. Claims of chunks are answered as they come."""
+
+    def __init__(
+        self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin], broker: ChunkBroker
+    ) -> None:
+        self.inbox: queue.Queue[Arrived] = queue.Queue()
+        self._epoch = next(iter(begins.values())).epoch
+        self._broker = broker
+        self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None]] = {m: asyncio.Queue() for m in clients}
+        self._tasks: set[asyncio.Task[None]] = set()
+        wait_for(self._start(clients, begins))
+
+    def tell(self, phase: Phase) -> None:
+        """A phase, to every node."""
+        self._send(wire.ToNode(command=wire.Command(epoch=self._epoch, phase=phase.value)))
+
+    def finish(self, *, durable: bool) -> None:
+        """The end in good order, to every node."""
+        self._send(wire.ToNode(finish=wire.Finish(durable=durable)))
+
+    def close(self) -> None:
+        """No more is said; a node that has not finished lets its tree go."""
+        self._send(None)
+
+    def _send(self, message: wire.ToNode | None) -> None:
+        event_loop().call_soon_threadsafe(self._put, message)
+
+    def _put(self, message: wire.ToNode | None) -> None:
+        for outbox in self._outboxes.values():
+            outbox.put_nowait(message)
+
+    async def _start(self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin]) -> None:
+        for member, client in clients.items():
+            call = service.operate(client.channel)()
+            self._outboxes[member].put_nowait(wire.ToNode(begin=begins[member]))
+            for work in (self._speak(call, member), self._listen(call, member, client)):
+                self._tasks.add(asyncio.create_task(work))  # a loop has only weak references to its tasks
+
+    async def _speak(self, call: Any, member: str) -> None:
+        with suppress(grpc.RpcError, asyncio.InvalidStateError):  # the listener learns it too
+            while (message := await self._outboxes[member].get()) is not None:
+                await call.write(message)
+            await call.done_writing()
+
+    async def _listen(self, call: Any, member: str, client: AgentClient) -> None:
+        error: CwError | None = None
+        try:
+            async for message in call:
+                kind = message.WhichOneof("body")
+                if kind == "vote":
+                    self.inbox.put(Arrived(member, message.vote))
+                elif kind == "progress":
+                    self.inbox.put(Arrived(member, message.progress))
+                elif kind == "claim":
+                    claims = answer(self._broker, message.claim)
+                    self._outboxes[member].put_nowait(wire.ToNode(claims=claims))
+        except grpc.RpcError as failure:
+            error = client.told(failure)
+        self.inbox.put(Arrived(member, Ended(error)))

@@ -1,0 +1,227 @@
+"""The nodes of a cluster, and calling their agents."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, TypeVar
+
+import grpc
+
+from cw_snapshot.coordinator.node.logs import LogBlock
+from cw_snapshot.coordinator.ownership import check_file
+from cw_snapshot.coordinator.protocol.tls import Identity
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire import remote_errors, service
+from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.given_path import given_path
+
+SCHEMA = "cw-snapshot/cluster/1"
+_ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s:/]+):\d{1,5}")
+CALL = timedelta(seconds=10)
+"""For a call that an agent answers at once."""
+
+
+class ClusterFileError(CwError):
+    """The cluster file {path} can't be used: {why}
+
+    Fix: `cw-snapshot lab up` writes one for a lab; docs/nodes.md tells its form.
+    """
+
+    exit_code = ExitCode.USAGE
+
+
+class NoClusterError(CwError):
+    """No cluster was named.
+
+    Fix: set CW_SNAPSHOT_CLUSTER to a cluster file; `cw-snapshot lab up` prints that of a lab.
+    """
+
+    exit_code = ExitCode.USAGE
+
+
+class NodeUnknownError(CwError):
+    """The cluster has no node {node}; it has {nodes}.
+
+    Fix: name one of these.
+    """
+
+    exit_code = ExitCode.NOT_FOUND
+
+
+class NodeUnreachableError(CwError):
+    """The agent of node {node} at {address} does not answer: {why}
+
+    Fix: is it up, and the network to it? `cw-snapshot agent` must run there.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """Where the agents are, and who we are for them."""
+
+    nodes: Mapping[str, str]
+    """Name of each node, and HOST:PORT of its agent."""
+    identity: Identity
+
+    @classmethod
+    def load(cls, path: Path) -> Cluster:
+        """:raises ClusterFileError: it is none."""
+        try:
+            check_file(path)
+            data: dict[str, Any] = json.loads(path.read_text())
+            if data["schema"] != SCHEMA:
+                raise ClusterFileError(path=path, why=f"its schema is {data['schema']}, not {SCHEMA}")
+            names = ("authority", "certificate", "key")
+            identity = Identity(*(path.parent / given_path(str(data[name])) for name in names))
+            nodes = {str(name): str(address) for name, address in data["nodes"].items()}
+        except OSError as error:
+            raise ClusterFileError(path=path, why=error.strerror) from error
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            raise ClusterFileError(path=path, why=f"{type(error).__name__}: {error}") from error
+        for node, address in nodes.items():
+            if not _ADDRESS.fullmatch(address):
+                raise ClusterFileError(path=path, why=f"{address!r} of node {node} is not HOST:PORT")
+        return cls(nodes, identity)
+
+    def only(self, nodes: Iterable[str]) -> Cluster:
+        """Some of its nodes; those that it does not have are left out."""
+        return replace(self, nodes={node: self.nodes[node] for node in nodes if node in self.nodes})
+
+    def address(self, node: str) -> str:
+        """:raises NodeUnknownError: there is no such node."""
+        if node not in self.nodes:
+            raise NodeUnknownError(node=node, nodes=", ".join(self.nodes))
+        return self.nodes[node]
+
+    @contextmanager
+    def connect(self, nodes: Sequence[str]) -> Iterator[dict[str, AgentClient]]:
+        """Channels to the agents of some nodes."""
+        addresses = {node: self.address(node) for node in dict.fromkeys(nodes)}
+        credentials = self.identity.client()
+        clients = {node: AgentClient(node, address, credentials) for node, address in addresses.items()}
+        try:
+            yield clients
+        finally:
+            wait_for(_close_all(clients.values()))
+
+
+class AgentClient:
+    """The agent of one node."""
+
+    def __init__(self, node: str, address: str, credentials: grpc.ChannelCredentials) -> None:
+        self.node = node
+        self.address = address
+        # The certificate must be the node's, not just anybody's of the same authority.
+        name = ("grpc.ssl_target_name_override", node)
+        # https_proxy is set for the way out of the cluster; gRPC would send calls to agents there too.
+        options = [*service.KEEPALIVE, name, ("grpc.enable_http_proxy", 0)]
+        self.channel = wait_for(_channel(address, credentials, options))
+
+    def describe(self, job: str = "", limit: timedelta = CALL) -> wire.NodeFacts:
+        """:param job: of which the node tells whether it runs there, and its newest epoch."""
+        facts: wire.NodeFacts = self._call("Describe", wire.DescribeRequest(job=job), limit)
+        return facts
+
+    def start(self, request: wire.StartRequest) -> wire.JobFacts:
+        facts: wire.JobFacts = self._call("Start", request, CALL)
+        return facts
+
+    def job(self, job: str, tree: int, limit: timedelta = CALL) -> wire.JobFacts:
+        facts: wire.JobFacts = self._call("Job", wire.JobQuery(job=job, tree=tree), limit)
+        return facts
+
+    def log(self, job: str, tree: int, offset: int, tail: int | None) -> LogBlock:
+        """:param tail: from the beginning of the last so many lines; None for `offset`."""
+        request = wire.LogQuery(job=job, tree=tree, offset=offset, tail_lines=tail)
+        found: wire.LogBlock = self._call("Log", request, CALL)
+        return LogBlock(found.data, found.offset, found.ended, found.path)
+
+    def links(self, job: str, tree: int) -> list[dict[str, Any]]:
+        """See :func:`cw_snapshot.coordinator.node.links.of_processes`."""
+        found: wire.LinkFacts = self._call("Links", wire.JobQuery(job=job, tree=tree), CALL)
+        processes: list[dict[str, Any]] = json.loads(found.processes)
+        return processes
+
+    def end(self, job: str, tree: int, grace: timedelta, incarnation: int = 0) -> wire.JobFacts:
+        """:param incarnation: that may be ended; 0 for whichever there is."""
+        request = wire.EndRequest(
+            job=job, grace_seconds=grace.total_seconds(), tree=tree, incarnation=incarnation
+        )
+        facts: wire.JobFacts = self._call("End", request, CALL + 2 * grace)
+        return facts
+
+    def _call(self, name: str, request: Any, limit: timedelta) -> Any:
+        """:raises NodeUnreachableError: there is no answer.
+        :raises RemoteError: what went wrong over there."""
+
+        async def called() -> Any:
+            return await service.call(self.channel, name)(request, timeout=limit.total_seconds())
+
+        try:
+            return wait_for(called())
+        except grpc.RpcError as error:
+            raise self.told(error) from error
+
+    def told(self, error: grpc.RpcError) -> CwError:
+        """What a failed call says, as an error of ours."""
+        call: Any = error  # of grpc.aio: has what the call had
+        details = call.details() or ""
+        if call.code() is grpc.StatusCode.FAILED_PRECONDITION:
+            return remote_errors.from_text(details, self.node)
+        return NodeUnreachableError(node=self.node, address=self.address, why=_why(details))
+
+
+def _why(details: str) -> str:
+    """What gRPC says of a call without an answer, without the addresses and layers that it went through."""
+    return details.rpartition("remote host: ")[2] or "no reason is given"
+
+
+async def _channel(
+    address: str, credentials: grpc.ChannelCredentials, options: Sequence[tuple[str, Any]]
+) -> grpc.aio.Channel:
+    """A channel belongs to the loop that it was made on."""
+    return grpc.aio.secure_channel(address, credentials, options=options)
+
+
+async def _close_all(clients: Iterable[AgentClient]) -> None:
+    await asyncio.gather(*(client.channel.close() for client in clients))
+
+
+_ASKED_AT_ONCE = 128
+
+_K = TypeVar("_K")
+_T = TypeVar("_T")
+
+
+def ask_all(questions: Mapping[_K, Callable[[], _T]]) -> dict[_K, _T | CwError]:
+    """Ask many at the same time, within reason; an answer or an error of each."""
+
+    def one(question: Callable[[], _T]) -> _T | CwError:
+        try:
+            return question()
+        except CwError as error:
+            return error
+
+    with ThreadPoolExecutor(_ASKED_AT_ONCE) as pool:
+        return dict(zip(questions, pool.map(one, questions.values()), strict=True))
+
+
+def answers_of(answers: Mapping[_K, _T | CwError]) -> dict[_K, _T]:
+    """The answers of :func:`ask_all`, or the first error among them."""
+    found = {}
+    for key, answer in answers.items():
+        if isinstance(answer, CwError):
+            raise answer
+        found[key] = answer
+    return found

@@ -1,0 +1,298 @@
+"""Jobs that run on several nodes: how their trees stand, starting and ending them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+
+from cw_snapshot.coordinator.allocation import allocation_end, labels_here
+from cw_snapshot.coordinator.lead.cluster import CALL, Cluster, NodeUnreachableError, answers_of, ask_all
+from cw_snapshot.coordinator.node.job_secrets import with_net_key, without_store_keys
+from cw_snapshot.coordinator.node.start import StartRequest, is_torchrun, job_environment
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs import now_text
+from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot.gpu.environment import for_snapshots
+
+_INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
+"""By which gloo, NCCL and TensorPipe choose among the interfaces of a node."""
+_ALL_NICS = "^lo,mgmt,docker,virbr"
+"""For our net plugin, which would take NCCL's one for all that there are."""
+_DEFAULT_PORT = 29400
+"""As torchrun's (torch/distributed/run.py); every job has its own namespaces of pids, not of the network."""
+_LAST_WORD = timedelta(seconds=2)
+"""For nodes that need not answer: while one is dead, every `run` and `stop` waits for so long."""
+_ASK = timedelta(seconds=5)
+"""Between two questions to all nodes whether a job still runs."""
+
+
+class ClusterJobRunsError(CwError):
+    """Job {job} runs already, on {nodes}.
+
+    Fix: `cw-snapshot stop {job}` first. `cw-snapshot run --job-id OTHER` starts a new job beside it.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class NodesMayRunJobError(CwError):
+    """An earlier incarnation of job {job} may run on nodes that don't answer; two would write to the same
+    files.
+
+    Fix: bring these nodes back; or, if you know that they are dead, name each with --assume-dead NODE, to
+    `cw-snapshot restore` or to `cw-snapshot stop {job}`.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class JobMayRunError(CwError):
+    """Job {job} has ended on {ended}. It may still run on {silent}: no answer from there.
+
+    Fix: bring back what does not answer, and stop the job again. Name what you know to be dead with
+    --assume-dead NODE.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+class NoJobInterfaceError(CwError):
+    """Node {node} has no address that a job could use, but {interfaces}.
+
+    Fix: give the node an address, or name an interface with `cw-snapshot run --interface`.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+def refuse_if_running(
+    job: str, nodes: Sequence[str], cluster: Cluster, assume_dead: Sequence[str] = (), operation: str = ""
+) -> Cluster:
+    """Ask the cluster whether an earlier incarnation still runs, or another one is about to.
+
+    :param nodes: on which it was. These must answer; all others are asked too, for another machine may have
+        commanded the job since.
+    :param assume_dead: need not answer. One that does is believed, whatever the user thinks of it.
+    :param operation: that asks.
+    :return: the nodes that have answered.
+    :raises ClusterJobRunsError, NodesMayRunJobError, JobIsRestoredError: it runs, may run, or will.
+    """
+    needed = [node for node in dict.fromkeys(nodes) if node not in assume_dead]
+    answers = _ask_everybody(job, cluster, needed)
+    if running := [node for node, answer in answers.items() if _running_trees(answer)]:
+        raise ClusterJobRunsError(job=job, nodes=", ".join(running))
+    _refuse_if_restored(job, answers, operation)
+    silent = [f"{node}: is not in the cluster any more" for node in needed if node not in answers]
+    silent += [
+        f"{node}: {answer.message}"
+        for node, answer in answers.items()
+        if node in needed and isinstance(answer, CwError)
+    ]
+    if silent:
+        raise NodesMayRunJobError(job=job, evidence=silent)
+    return cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
+
+
+def _refuse_if_restored(
+    job: str, answers: Mapping[str, wire.NodeFacts | CwError], operation: str = ""
+) -> None:
+    for answer in answers.values():
+        if not isinstance(answer, CwError) and (others := set(answer.restores) - {operation}):
+            raise JobIsRestoredError(job=job, operation=min(others))
+
+
+def _ask_everybody(
+    job: str, cluster: Cluster, needed: Collection[str]
+) -> dict[str, wire.NodeFacts | CwError]:
+    """What every node of the cluster says of a job. Those that are not needed have less time to answer."""
+    with cluster.connect(list(cluster.nodes)) as clients:
+        return ask_all(
+            {
+                node: partial(client.describe, job, CALL if node in needed else _LAST_WORD)
+                for node, client in clients.items()
+            }
+        )
+
+
+def _running_trees(answer: wire.NodeFacts | CwError) -> Sequence[int]:
+    return [] if isinstance(answer, CwError) else answer.running_trees
+
+
+def trees_of(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | CwError]:
+    """How each tree of a job stands, or why its node does not tell. When the job was stopped, such a tree is
+    lost."""
+    with cluster.connect([n for n in job.nodes if n in cluster.nodes or not job.stopped]) as clients:
+        answers = ask_all(
+            {t: partial(clients[n].job, job.id, t) for t, n in enumerate(job.nodes) if n in clients}
+        )
+    if job.stopped:
+        told = {tree: answer for tree, answer in answers.items() if not isinstance(answer, CwError)}
+        return {t: told.get(t, wire.JobFacts(state=wire.JobFacts.LOST)) for t in range(len(job.nodes))}
+    return answers
+
+
+def may_run(job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> bool:
+    """Whether every tree of a job runs, as far as its nodes answer.
+
+    :param tell: why one does not.
+    """
+    try:
+        trees = trees_of(job, cluster)
+    except CwError as error:
+        tell(f"job {job.id}: {error.message}")
+        return True
+    for answer in trees.values():
+        if isinstance(answer, CwError):
+            tell(f"job {job.id}: {answer.message}")
+        elif answer.state != wire.JobFacts.RUNNING:
+            return False
+    return True
+
+
+@dataclass(slots=True)
+class StillRuns:
+    """Whether all of a job does, as often as somebody wants to know; its nodes are asked rarely."""
+
+    job: ClusterJob
+    cluster: Cluster
+    _asked: float = 0.0
+    _ran: bool = True
+
+    def __call__(self) -> bool:
+        if time.monotonic() - self._asked > _ASK.total_seconds():
+            self._ran = may_run(self.job, self.cluster, lambda _: None)
+            self._asked = time.monotonic()
+        return self._ran
+
+
+def end(
+    job: str, nodes: Sequence[str], cluster: Cluster, grace: timedelta, assume_dead: Collection[str] = ()
+) -> list[tuple[str, wire.JobFacts]]:
+    """End every tree of a job, all at the same time, also those that another machine has commanded.
+
+    :param nodes: where its trees are as far as we know, in their order.
+    :param grace: between SIGTERM and SIGKILL.
+    :param assume_dead: need not answer. On one that does the job is ended too.
+    :return: node and end of each tree.
+    :raises JobMayRunError: a node does not answer; the others have ended theirs.
+    :raises JobIsRestoredError: it would run again in a moment.
+    """
+    trees = [(tree, node) for tree, node in enumerate(nodes) if node not in assume_dead]
+    answers = _ask_everybody(job, cluster, ())
+    _refuse_if_restored(job, answers)
+    for node, answer in answers.items():
+        trees += [(tree, node) for tree in _running_trees(answer) if (tree, node) not in trees]
+    with cluster.connect([node for _, node in trees]) as clients:
+        ends = ask_all({(t, n): partial(clients[n].end, job, t, grace) for t, n in trees})
+    silent = {node: end for (_, node), end in ends.items() if isinstance(end, NodeUnreachableError)}
+    if silent:
+        ended = dict.fromkeys(node for _, node in trees if node not in silent)
+        raise JobMayRunError(
+            job=job,
+            ended=", ".join(ended) or "no node",
+            silent=", ".join(silent),
+            evidence=[error.message for error in silent.values()],
+        )
+    return [(node, facts) for (_, node), facts in answers_of(ends).items()]
+
+
+def job_addresses(node: str, facts: wire.NodeFacts, interface: str | None) -> tuple[str, list[str]]:
+    """The interface of a node that a job uses, and its addresses, IPv4 first.
+
+    :param interface: None for the first that is not for management.
+    """
+    found = {i.name: list(i.addresses) for i in facts.interfaces}
+    if interface is None:
+        interface = next((name for name in found if not name.startswith("mgmt")), None)
+    if interface is None or not found.get(interface):
+        raise NoJobInterfaceError(node=node, interfaces=", ".join(found) or "none")
+    return interface, sorted(found[interface], key=lambda address: ":" in address)
+
+
+def start(
+    cluster: Cluster,
+    jobs: ClusterJobs,
+    request: StartRequest,
+    nodes: Sequence[str],
+    environment: Mapping[str, str],
+    interface: str | None = None,
+) -> ClusterJob:
+    """Start one tree on each node. When one can't be started, the others are ended.
+
+    :param environment: the caller's.
+    :param interface: that the job uses on every node; None for the first that is not for management.
+    """
+    if len(set(nodes)) != len(nodes):
+        raise UsageError(what="a node is named twice in --nodes")
+    environment = with_net_key(without_store_keys(environment, request.pass_env))
+    if interface is None and "NCCL_SOCKET_IFNAME" not in environment:
+        environment = {"CWSNAP_NET_IFNAME": _ALL_NICS, **environment}
+    if request.nproc_per_node is not None and is_torchrun(request.command):
+        raise UsageError(what="--nproc-per-node starts the ranks by itself; give it to torchrun instead")
+    with jobs.alone(request.job):
+        known = jobs.find(request.job)
+        refuse_if_running(request.job, known.may_run_on if known else [], cluster)
+        with cluster.connect(nodes) as clients:
+            facts = answers_of(ask_all({node: client.describe for node, client in clients.items()}))
+            chosen = {node: job_addresses(node, facts[node], interface) for node in nodes}
+            record = ClusterJob(
+                id=request.job,
+                incarnation=known.incarnation + 1 if known else 0,
+                nodes=list(nodes),
+                command=list(request.command),
+                started=now_text(),
+                user=request.user or "",
+                labels=labels_here(request.labels, environment),
+                ends=allocation_end(environment),
+            )
+            jobs.save(record)
+            master = chosen[nodes[0]][1][0]
+            answers = ask_all(
+                {
+                    tree: partial(
+                        clients[node].start,
+                        _start_request(request, record, tree, master, chosen[node][0], environment),
+                    )
+                    for tree, node in enumerate(nodes)
+                }
+            )
+            if any(isinstance(answer, CwError) for answer in answers.values()):
+                started = [t for t, answer in answers.items() if not isinstance(answer, CwError)]
+                ask_all({t: partial(clients[nodes[t]].end, request.job, t, timedelta()) for t in started})
+                answers_of(answers)
+    return record
+
+
+def _start_request(
+    request: StartRequest,
+    record: ClusterJob,
+    rank: int,
+    master: str,
+    interface: str,
+    environment: Mapping[str, str],
+) -> wire.StartRequest:
+    job = job_environment(
+        environment, nnodes=len(record.nodes), node_rank=rank, address=master, port=_DEFAULT_PORT
+    )
+    for variable in _INTERFACE_VARIABLES:
+        job.setdefault(variable, interface)
+    if request.gpu:
+        job |= for_snapshots(request.job, rank, job)
+    return wire.StartRequest(
+        job=request.job,
+        command=request.command,
+        environment=job,
+        folder=str(request.folder.absolute()),
+        user=request.user or "",
+        labels=request.labels,
+        allow_io_uring=request.allow_io_uring,
+        incarnation=record.incarnation,
+        nproc_per_node=request.nproc_per_node or 0,
+        node_rank=rank,
+        nnodes=len(record.nodes),
+    )

@@ -1,0 +1,34 @@
+"""Opening the trees of a snapshot."""
+
+from __future__ import annotations
+
+from cw_snapshot.snapshot.describe import SCHEMA
+from cw_snapshot.snapshot.metadata_schema import fault_in
+from cw_snapshot.storage.errors import ManifestDamagedError, UnsupportedFormatError
+from cw_snapshot.storage.index import ChunkIndex
+from cw_snapshot.storage.layout import manifest_name
+from cw_snapshot.storage.manifest import ManifestRef
+from cw_snapshot.storage.reader import TreeReader
+from cw_snapshot.storage.repository import Repository
+
+
+def open_tree(repository: Repository, ref: ManifestRef, *, index: ChunkIndex | None = None) -> TreeReader:
+    """A reader of a tree whose metadata has the right form.
+
+    :param index: as for `TreeReader`.
+    :raises UnsupportedFormatError: a newer version has written it.
+    :raises IntegrityError: the manifest can't be trusted.
+    """
+    reader = TreeReader(repository, ref, index=index)
+    name, schema = manifest_name(ref.digest), str(reader.metadata.get("schema"))
+    if schema != SCHEMA:
+        raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
+    if fault := fault_in(reader.metadata):
+        if fault.unknown:
+            raise UnsupportedFormatError(name=name, found=f"{schema} with {fault.what}", supported=SCHEMA)
+        raise ManifestDamagedError(name=name, what=fault.what)
+    files = {name for name, stream in reader.streams.items() if stream.size is not None}
+    carried = {file.get("carried", "") for file in reader.metadata["files"]} - {""}
+    if absent := sorted(carried - files):
+        raise ManifestDamagedError(name=name, what=f"the stream {absent[0]} of a file is missing")
+    return reader

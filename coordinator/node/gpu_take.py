@@ -1,0 +1,73 @@
+"""One node's part of the take of a job that may use GPUs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from cw_snapshot.coordinator.node.take import TakeWork
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.snapshot.gpu_take import GpuNodeTake
+
+
+class GpuTakeWork(TakeWork):
+    """A :class:`TakeWork` whose GPU memory is in host memory before what every take does begins.
+
+    From the lock on the tree stands still, and its node waits for others that may have more to copy.
+    """
+
+    _kind = GpuNodeTake
+    _told: Mapping[str, Any] = {}
+    """What PLAN has found."""
+
+    def _work(self) -> dict[Phase, Callable[[], dict[str, Any]]]:
+        more = {
+            Phase.PLAN: self._plan,
+            Phase.LOCK: self._lock,
+            Phase.HOLD: self._hold,
+            Phase.RELEASE: self._release,
+        }
+        return {**super()._work(), **more}
+
+    @property
+    def _with_gpus(self) -> GpuNodeTake:
+        node = self._taking
+        assert isinstance(node, GpuNodeTake)
+        return node
+
+    def _plan(self) -> dict[str, Any]:
+        self._told = self._look()
+        self._with_gpus.prepare()
+        return {}
+
+    def _lock(self) -> dict[str, Any]:
+        self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
+        self._with_gpus.lock()
+        return {}
+
+    def _hold(self) -> dict[str, Any]:
+        self._with_gpus.hold()
+        return {}
+
+    def _open(self) -> dict[str, Any]:
+        self._with_gpus.open()
+        return dict(self._told)
+
+    def _stop_tree(self) -> dict[str, Any]:
+        self.pause_limit = self._settings.max_pause.total_seconds()
+        return super()._stop_tree()
+
+    def _go(self) -> dict[str, Any]:
+        if not self._stop:
+            self._with_gpus.restore()
+            # Its threads still wait for the other nodes.
+            self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
+        return {}
+
+    def _release(self) -> dict[str, Any]:
+        if not self._stop:
+            self._with_gpus.release()
+        self.stopped_since = None
+        return {"times": self._with_gpus.times.to_json(), "notes": list(map(str, self._with_gpus.notes))}

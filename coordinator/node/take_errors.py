@@ -1,0 +1,72 @@
+"""How a take fails, in words that say how the job stands."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from datetime import timedelta
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.cost.predict import Prediction
+from cw_snapshot.snapshot.findings import Finding, together
+from cw_snapshot.snapshot.preflight.restorability import NOT_RESTORABLE
+
+
+class SnapshotLostError(CwError):
+    """The snapshot was lost after the pause; the job runs on as before. Cause: {cause}
+
+    Fix: {fix}
+    """
+
+    exit_code = ExitCode.LOST
+
+
+class TakeAbortedError(CwError):
+    """The take was given up; the job runs on as before. Cause: {cause}
+
+    Fix: {fix}
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+class JobEndedError(CwError):
+    """The job ended while it was taken; no snapshot was made. Cause: {cause}
+
+    Fix: `cw-snapshot ps --all` shows how it ended.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+class NotEndedError(CwError):
+    """The job was not ended, because a restore of its snapshot would be refused; it runs on.
+
+    Fix: see each finding, then take again. `cw-snapshot stop` ends the job regardless.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+def obstacles(findings: Iterable[Finding]) -> list[str]:
+    """The findings of a take for which `--stop` must leave the job alive."""
+    return [str(finding) for finding in together(findings) if finding.code == NOT_RESTORABLE]
+
+
+class PauseTooLongError(CwError):
+    """The job would be paused for {predicted:.0f} ms, longer than the {allowed:.0f} ms of
+    --max-pause; it was not stopped.
+
+    Fix: raise `take --max-pause` (setting `max_pause`). Of a job on one node `take --plan` shows what
+    the pause is made of.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+def refuse_if_too_long(predicted: Prediction, allowed: timedelta, evidence: Sequence[str] = ()) -> None:
+    """:raises PauseTooLongError: the pause is expected to be longer than the user wants, copies of GPU memory
+    not counted."""
+    stopped = predicted.pause_seconds - predicted.parts.gpus
+    if stopped > allowed.total_seconds():
+        milliseconds = {"predicted": stopped * 1e3, "allowed": allowed.total_seconds() * 1e3}
+        raise PauseTooLongError(evidence=evidence, **milliseconds)

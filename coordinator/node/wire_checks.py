@@ -1,0 +1,24 @@
+"""Checking values from the wire before they become paths or names on this node."""
+
+from __future__ import annotations
+
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.jobs import check_identity
+from cw_snapshot.errors import UsageError
+
+
+def check_begin(begin: wire.Begin) -> None:
+    """:raises BadIdentityError, UsageError: a value could lead out of the folder that it is meant for."""
+    check_identity("name of an operation", begin.operation)
+    check_identity("job id", begin.job)
+    if begin.restore.snapshot:
+        check_identity("snapshot id", begin.restore.snapshot)
+    if begin.restore.manifest:
+        check_identity("manifest digest", begin.restore.manifest)
+    check_folder(begin.restore.redirect_to)
+
+
+def check_folder(path: str) -> None:
+    """:raises UsageError: a folder is given, and its meaning depends on where the agent was started."""
+    if path and (not path.startswith("/") or "\0" in path):
+        raise UsageError(what=f"the folder {path!r} is not an absolute path")

@@ -1,0 +1,88 @@
+"""Records of jobs that run on several nodes, in the state directory of the coordinator.
+
+Light to import: every command about a job looks whether it is one of these.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, suppress
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.jobs import JobNotFoundError, JobStore, check_identity
+from cw_snapshot.coordinator.state import exclusive, make_private, read_record, write_json
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterJob:
+    """A job on several nodes; what is known of its newest incarnation."""
+
+    id: str
+    incarnation: int
+    nodes: list[str]
+    """Of each tree, in the order of NODE_RANK."""
+    command: list[str]
+    started: str
+    user: str = ""
+    labels: dict[str, str] = field(default_factory=dict)
+    restored_from: str = ""
+    former_addresses: dict[str, str] = field(default_factory=dict)
+    """Addresses of earlier allocations, and where they lead now (coordinator/lead/placement.py)."""
+    ends: float | None = None
+    """As in :class:`~cw_snapshot.coordinator.records.jobs.JobRecord`."""
+    stopped: bool = False
+    """By `stop`, on every node that can still run it."""
+
+    @property
+    def may_run_on(self) -> list[str]:
+        """Nodes that must be asked before another incarnation begins."""
+        return [] if self.stopped else self.nodes
+
+
+class ClusterJobs:
+    """Their records in the state directory of the coordinator."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._folder = state_dir / "cluster-jobs"
+
+    def find(self, job: str) -> ClusterJob | None:
+        return read_record(self._folder / f"{check_identity('job id', job)}.json", ClusterJob)
+
+    def named(self, job: str, here: JobStore) -> ClusterJob | None:
+        """The job that a user means by this name, if it is one on nodes of a cluster: of two, the one that
+        was started last.
+
+        :param here: the jobs of this machine alone.
+        """
+        known = self.find(job)
+        with suppress(JobNotFoundError):
+            if known is not None and here.find(job).record.started > known.started:
+                return None
+        return known
+
+    def save(self, record: ClusterJob) -> None:
+        make_private(self._folder)
+        write_json(self._folder / f"{record.id}.json", asdict(record))
+
+    def alone(self, job: str) -> AbstractContextManager[None]:
+        """Hold a job for whatever starts, takes or restores it.
+
+        :raises BusyError: somebody else does.
+        """
+        return exclusive(self._folder / f"{check_identity('job id', job)}.lock", job)
+
+    def put_back(self, job: str, before: ClusterJob | None) -> None:
+        """Record what was known before an incarnation that did not come to life."""
+        if before is not None:
+            self.save(before)
+        else:
+            (self._folder / f"{job}.json").unlink(missing_ok=True)
+
+    def note_stop(self, job: ClusterJob) -> None:
+        """Record that this incarnation has ended everywhere."""
+        if self.find(job.id) == job:  # nobody has begun another meanwhile
+            self.save(replace(job, stopped=True))
+
+    def names(self) -> list[str]:
+        """Of all jobs that were ever started from here on nodes of a cluster."""
+        return sorted(path.stem for path in self._folder.glob("*.json")) if self._folder.is_dir() else []

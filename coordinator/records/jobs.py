@@ -1,0 +1,392 @@
+"""The jobs of this node: their records, how they were started, whether they still run."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from datetime import UTC, datetime, timedelta
+from enum import Enum
+from pathlib import Path
+from typing import Any, TypeVar
+
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
+from cw_snapshot.coordinator.records.presence import RUNNING_LOCK, lives, lives_out_of_sight, space_of
+from cw_snapshot.coordinator.state import make_private, read_json, read_record, write_json
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.launch import Launched, host_pid
+
+_IDENTITY = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
+_POLL_SECONDS = 0.05
+
+T = TypeVar("T")
+
+
+class BadIdentityError(CwError):
+    """{value!r} can't be a {what}.
+
+    Fix: use letters, digits, dot, underscore and dash, at most 64, beginning with a letter or digit.
+    """
+
+    exit_code = ExitCode.USAGE
+
+
+class JobNotFoundError(CwError):
+    """There is no job {job!r} on this node.
+
+    Fix: `cw-snapshot ps --all` lists them.
+    """
+
+    exit_code = ExitCode.NOT_FOUND
+
+
+class JobRunsError(CwError):
+    """Job {job} runs already, as incarnation {incarnation} below pid {pid}.
+
+    Fix: `cw-snapshot stop {job}` first. `cw-snapshot run --job-id OTHER` starts a new job beside it.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class JobOutOfSightError(CwError):
+    """Job {job} runs, in another container or on another machine: its processes can't be seen from here.
+
+    Fix: give this command there. When that container has ended, it works here.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class PartOfJobError(CwError):
+    """This command is part of job {job}, and would stop or end itself.
+
+    Fix: give it outside of the job, where `cw-snapshot run` was given. A policy takes jobs on schedule:
+    docs/policy.md.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class JobNotStoppedError(CwError):
+    """Job {job} was killed and has not ended within {seconds:g} s.
+
+    Fix: `cw-snapshot wait {job}`; a task may hang in the kernel (state D), see /proc/PID/stack.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+class JobNotRunningError(CwError):
+    """Job {job} does not run: {state}.
+
+    Fix: `cw-snapshot logs {job}` may tell why. `cw-snapshot restore latest:{job}` brings it back, if it has a
+    snapshot.
+    """
+
+    exit_code = ExitCode.NOT_FOUND
+
+
+def check_identity(what: str, value: str) -> str:
+    """Job ids, labels and snapshot names share one alphabet."""
+    if not _IDENTITY.fullmatch(value):
+        raise BadIdentityError(what=what, value=value)
+    return value
+
+
+class JobState(Enum):
+    RUNNING = "running"
+    ENDED = "ended"
+    """It ended and its cw-init wrote down how."""
+    LOST = "lost"
+    """Its cw-init is gone without a word: it was killed, or the machine was restarted."""
+    ELSEWHERE = "elsewhere"
+    """It runs, but its pids mean nothing here: in another container, or around this command."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobRecord:
+    """What is known of a job's newest incarnation."""
+
+    id: str
+    incarnation: int
+    """0 as first started, one more after each restore or fresh start."""
+    command: list[str]
+    folder: str
+    log: str
+    status: str
+    """File that cw-init writes at the end of the job."""
+    init: int
+    init_starttime: int
+    root: int
+    """Pid of the job root inside its pid namespace."""
+    boot: str
+    started: str
+    """UTC, ISO 8601."""
+    user: str = ""
+    labels: dict[str, str] = field(default_factory=dict)
+    restored_from: str = ""
+    ends: float | None = None
+    """When its allocation ends, in seconds since 1970; None where its scheduler does not tell."""
+    space: int = 0
+    """Inode of the pid namespace in which `init` counts; 0 in records of older versions."""
+    inside: int = 0
+    """Inode of the job's own pid namespace."""
+
+    @property
+    def root_pid(self) -> int:
+        """Pid of the job root as we see it."""
+        return host_pid(self.init, self.root)
+
+
+@dataclass(frozen=True, slots=True)
+class JobView:
+    """A job and how it stands."""
+
+    record: JobRecord
+    state: JobState
+    exit_code: int | None = None
+    signal: int = 0
+
+    @property
+    def runs(self) -> bool:
+        """Whether it does, be it where it can't be seen."""
+        return self.state in (JobState.RUNNING, JobState.ELSEWHERE)
+
+    def refuse_out_of_sight(self) -> None:
+        """:raises JobOutOfSightError, PartOfJobError: it runs, and nothing can be done to it from here."""
+        if self.state is JobState.ELSEWHERE:
+            around_us = (self.record.inside, self.record.boot) == (procfs.our_space(), procfs.boot_id())
+            raise (PartOfJobError if around_us else JobOutOfSightError)(job=self.record.id)
+
+    def describe(self) -> str:
+        if self.state is JobState.ENDED:
+            return f"ended by signal {self.signal}" if self.signal else f"ended with status {self.exit_code}"
+        return str(self.state.value)
+
+
+def now_text() -> str:
+    return datetime.now(UTC).isoformat(timespec="seconds")
+
+
+class JobStore:
+    """The jobs under a state directory, one folder each."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._jobs = state_dir / "jobs"
+
+    def folder(self, job: str) -> Path:
+        return self._jobs / check_identity("job id", job)
+
+    def lock_path(self, job: str) -> Path:
+        return self.folder(job) / "lock"
+
+    def find(self, job: str) -> JobView:
+        """:raises JobNotFoundError: no such job was ever started here."""
+        record = read_record(self.folder(job) / "job.json", JobRecord)
+        if record is None:
+            raise JobNotFoundError(job=job)
+        return _view(record)
+
+    def knows(self, job: str) -> bool:
+        """Whether a job of that id was ever started here."""
+        return (self.folder(job) / "job.json").exists()
+
+    def running(self, job: str) -> JobRecord:
+        """The record of a job that runs.
+
+        :raises JobNotRunningError: it does not.
+        :raises JobIsRestoredError: not yet.
+        :raises JobOutOfSightError, PartOfJobError: it does where nothing can be done to it from here.
+        """
+        runs = self.knows(job) and self.find(job).runs
+        if not runs and (operation := running_restore(self._jobs.parent, job)):
+            raise JobIsRestoredError(job=job, operation=operation)
+        view = self.find(job)
+        view.refuse_out_of_sight()
+        if view.state is not JobState.RUNNING:
+            raise JobNotRunningError(job=job, state=view.describe())
+        return view.record
+
+    def refuse_if_running(self, job: str) -> None:
+        """Two incarnations of one job would write to the same files.
+
+        :raises JobRunsError, JobOutOfSightError, PartOfJobError: it runs.
+        """
+        with suppress(JobNotFoundError):
+            view = self.find(job)
+            view.refuse_out_of_sight()
+            if view.state is JobState.RUNNING:
+                raise JobRunsError(job=job, incarnation=view.record.incarnation, pid=view.record.init)
+
+    def names(self) -> list[str]:
+        """Of all jobs that were ever started here."""
+        return sorted(folder.name for folder in self._jobs.iterdir()) if self._jobs.is_dir() else []
+
+    def all(self) -> list[JobView]:
+        if not self._jobs.is_dir():
+            return []
+        found = (read_record(folder / "job.json", JobRecord) for folder in sorted(self._jobs.iterdir()))
+        return [_view(record) for record in found if record]
+
+    def next_incarnation(self, job: str, least: int = 0) -> tuple[int, Path]:
+        """Number and new folder for another incarnation of a job that does not run.
+
+        :param least: the number is not below this one.
+        :raises JobRunsError: it does.
+        """
+        self.refuse_if_running(job)
+        incarnation = least
+        with suppress(JobNotFoundError):
+            incarnation = max(least, self.find(job).record.incarnation + 1)
+        folder = self.folder(job) / str(incarnation)
+        while folder.exists():  # left by a start that failed
+            incarnation += 1
+            folder = self.folder(job) / str(incarnation)
+        return incarnation, make_private(folder)
+
+    def save(self, record: JobRecord) -> None:
+        make_private(self.folder(record.id))
+        write_json(self.folder(record.id) / "job.json", asdict(record))
+
+    def forget(self, job: str) -> None:
+        """Remove the record of a job that never came to life here."""
+        (self.folder(job) / "job.json").unlink(missing_ok=True)
+
+
+def readable(names: Iterable[str], find: Callable[[str], T], tell: Callable[[str], None]) -> Iterator[T]:
+    """What is known of some jobs. A record that is damaged is told, and hides no other."""
+    for name in names:
+        try:
+            yield find(name)
+        except JobNotFoundError:
+            continue
+        except CwError as error:
+            tell(f"job {name}: {error.message}")
+
+
+def tree_store(state_dir: Path, tree: int) -> JobStore:
+    """The trees of that number of jobs on several nodes: a node may have several trees of one job."""
+    return JobStore(state_dir / "trees" / str(tree))
+
+
+def tree_stores(state_dir: Path) -> dict[int, JobStore]:
+    """All of them, by number."""
+    folder = state_dir / "trees"
+    numbers = sorted(int(entry.name) for entry in folder.iterdir()) if folder.is_dir() else []
+    return {number: tree_store(state_dir, number) for number in numbers}
+
+
+def new_record(
+    job: str,
+    incarnation: int,
+    launched: Launched,
+    *,
+    root: int,
+    command: list[str],
+    folder: Path | str,
+    log: Path | str,
+    status: Path,
+    user: str = "",
+    labels: Mapping[str, str] | None = None,
+    restored_from: str = "",
+    ends: float | None = None,
+) -> JobRecord:
+    """The record of a tree that was just started."""
+    return JobRecord(
+        id=job,
+        incarnation=incarnation,
+        command=command,
+        folder=str(folder),
+        log=str(log),
+        status=str(status),
+        init=launched.init,
+        init_starttime=launched.init_starttime,
+        root=root,
+        boot=procfs.boot_id(),
+        started=now_text(),
+        user=user,
+        labels=dict(labels or {}),
+        restored_from=restored_from,
+        ends=ends,
+        space=procfs.our_space(),
+        inside=space_of(launched.init),
+    )
+
+
+def _view(record: JobRecord) -> JobView:
+    status = Path(record.status)
+    # Whether it runs is asked first: a job that ends in between has written its status by then.
+    if lives(record.init, record.init_starttime, record.boot, record.space):
+        state = JobState.RUNNING
+    else:
+        state = JobState.ELSEWHERE if lives_out_of_sight(status, Path(record.log)) else JobState.LOST
+    ended = read_json(status)
+    if ended is not None:
+        return JobView(record, JobState.ENDED, ended["exit_code"], ended["signal"])
+    return JobView(record, state)
+
+
+def wait(store: JobStore, job: str, limit: timedelta | None = None) -> JobView:
+    """Wait until a job has ended; returns how it stands at the latest after `limit`."""
+    deadline = None if limit is None else time.monotonic() + limit.total_seconds()
+    while (view := store.find(job)).runs:
+        if deadline is not None and time.monotonic() > deadline:
+            break
+        time.sleep(_POLL_SECONDS)
+    return view
+
+
+def stop(store: JobStore, job: str, grace: timedelta) -> JobView:
+    """SIGTERM to the job root, SIGKILL to it after `grace`; its end ends the whole tree. A job that
+    has ended stays so.
+
+    :raises JobNotStoppedError: it still has not ended.
+    :raises JobOutOfSightError, PartOfJobError: it can't be stopped from here.
+    """
+    view = store.find(job)
+    view.refuse_out_of_sight()
+    if view.state is not JobState.RUNNING:
+        return view
+    record = view.record
+    with suppress(ProcessLookupError):
+        os.kill(record.init, signal.SIGTERM)
+    view = wait(store, job, grace)
+    if view.state is JobState.RUNNING:
+        kill_root(record)
+        # Its memory may take long to free, however short the grace was.
+        limit = max(grace, deadlines.STOP_GRACE)
+        view = wait(store, job, limit)
+        if view.state is JobState.RUNNING:
+            raise JobNotStoppedError(job=job, seconds=limit.total_seconds(), evidence=[f"pid {record.init}"])
+    return view
+
+
+def kill_root(record: JobRecord) -> None:
+    """SIGKILL the job root; cw-init writes its status and ends the rest."""
+    with suppress(ProcessLookupError, procfs.ProcessGoneError):
+        os.kill(record.root_pid, signal.SIGKILL)
+
+
+def discard_incarnation(folder: Path) -> None:
+    """Remove the folder of an incarnation that never came to life."""
+    with suppress(OSError):
+        for name in ("status.json", RUNNING_LOCK):
+            (folder / name).unlink(missing_ok=True)
+        folder.rmdir()
+
+
+def to_json(view: JobView) -> dict[str, Any]:
+    """A job as `ps --json` shows it."""
+    return {
+        **asdict(view.record),
+        "state": view.state.value,
+        "exit_code": view.exit_code,
+        "signal": view.signal,
+    }

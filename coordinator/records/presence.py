@@ -1,0 +1,84 @@
+"""Whether a process that somebody has written down still runs.
+
+A pid counts in one pid namespace. Where a state directory is shared by containers, or a job asks for itself,
+records name pids of namespaces that we can't look into: there only a lock tells, which ends with its holder.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.procfs import our_space
+
+RUNNING_LOCK = "running"
+"""File beside a job's status, locked by its cw-init as long as that lives (criu_cow_c/init.c)."""
+
+
+def space_of(pid: int) -> int:
+    """Inode of the pid namespace of a process; 0 when it has just ended."""
+    with suppress(procfs.ProcessGoneError, PermissionError):
+        return procfs.namespace(pid, "pid")
+    return 0
+
+
+def seen_from_here(space: int) -> bool:
+    """Whether a pid of that namespace means the same process to us. 0: an old record, which does not say."""
+    return space in (0, our_space())
+
+
+def lives(pid: int, starttime: int, boot: str, space: int = 0) -> bool:
+    """Whether a process runs, as far as we can see. A pid alone proves nothing: start time, boot id and pid
+    namespace tell whether it is still the same."""
+    if boot != procfs.boot_id() or not seen_from_here(space):
+        return False
+    try:
+        stat = procfs.read_stat(pid)
+    except procfs.ProcessGoneError:
+        return False
+    return stat.starttime == starttime and stat.state not in "ZX"
+
+
+def is_locked(status: Path) -> bool | None:
+    """Whether the cw-init lives that will write this status file, wherever it is. None: it has no lock, as
+    those of older versions."""
+    try:
+        fd = os.open(status.with_name(RUNNING_LOCK), os.O_RDWR | os.O_CLOEXEC)
+    except OSError:
+        return None
+    try:
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    except OSError:
+        return None
+    finally:
+        os.close(fd)
+    return False
+
+
+def lives_out_of_sight(status: Path, log: Path) -> bool:
+    """Whether a job runs whose cw-init we don't see, or not as what it was written down.
+
+    :param log: of its output; tells of jobs that were started before there was a lock.
+    """
+    locked = is_locked(status)
+    return _is_written(log) if locked is None else locked
+
+
+def _is_written(path: Path) -> bool:
+    """Whether anybody on this machine has a file open for writing: then there is no read lease of it
+    (fcntl(2), F_SETLEASE)."""
+    with suppress(OSError):
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        except BlockingIOError:
+            return True
+        finally:
+            os.close(fd)
+    return False

@@ -1,0 +1,140 @@
+"""Waiting for the notice that a job's node will be taken away, and telling whether the grace is enough."""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import TypeVar
+
+from cw_snapshot.coordinator.lead.take import TakeRequest, plan_take
+from cw_snapshot.coordinator.settings import Settings, parse_duration
+from cw_snapshot.coordinator.signals import signal_behind
+from cw_snapshot.coordinator.state import BusyError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError, read_stat
+
+T = TypeVar("T")
+
+_LOOK = timedelta(milliseconds=200)
+"""Between two looks whether the job still runs, and whether another thread was given the signal."""
+_FIRST_FORECAST = timedelta(seconds=10)
+"""After the one at the begin. Jobs grow, most of them in their first minutes."""
+_FORECAST = timedelta(minutes=5)
+"""Between two forecasts, after some that came at twice the distance each."""
+_NEXT_TRY = timedelta(seconds=1)
+_MAY_PASS = (ExitCode.ABORTED, ExitCode.LOST, ExitCode.UNREACHABLE)
+"""What prevented a take, and perhaps does not prevent the next."""
+_ALLOWED = ("USR1", "USR2", "TERM", "HUP", "INT", "XCPU")
+
+
+def verdict(expected: float | None, grace: timedelta) -> tuple[bool, str]:
+    """Whether a snapshot will be durable in time, and that in words.
+
+    :param expected: seconds until it is durable; None: nobody knows.
+    """
+    left = grace.total_seconds()
+    if expected is None:
+        return True, f"how long a snapshot takes is not known before the first; the grace is {left:.0f} s"
+    if expected <= left:
+        return True, f"a snapshot needs about {expected:.0f} s of the grace of {left:.0f} s"
+    return False, (
+        f"warning: a snapshot needs about {expected:.0f} s, the grace is {left:.0f} s: it would come too "
+        "late. Take regularly too, so that little is lost; each take leaves less for the next to store"
+    )
+
+
+def expected_durable(request: TakeRequest, settings: Settings) -> float | None:
+    """After how many seconds a snapshot of a job on this node would be durable, as far as that is known."""
+    try:
+        predicted = plan_take(request, settings).predicted
+    except (CwError, OSError):  # it ends, or changes just now
+        return None
+    return predicted.durable_seconds if predicted else None
+
+
+def still_runs(root: int) -> bool:
+    """Whether the root of a tree does."""
+    try:
+        return read_stat(root).state not in "ZX"
+    except ProcessGoneError:
+        return False
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A signal that comes some time before a node is taken away.
+
+    :param tell: for what the user should know meanwhile.
+    """
+
+    number: signal.Signals
+    grace: timedelta
+    tell: Callable[[str], None]
+    _came: threading.Event = field(default_factory=threading.Event)
+
+    @classmethod
+    def parse(cls, name: str, grace: str, tell: Callable[[str], None]) -> Notice:
+        """Of texts such as `USR1` and `60s`.
+
+        :raises UsageError: they are none.
+        """
+        short = name.upper().removeprefix("SIG")
+        if short not in _ALLOWED:
+            raise UsageError(what=f"{name!r} is no signal to wait for; those are {', '.join(_ALLOWED)}")
+        try:
+            return cls(signal.Signals[f"SIG{short}"], parse_duration(grace), tell)
+        except ValueError as error:
+            raise UsageError(what=f"--grace: {error}") from error
+
+    def listen(self) -> None:
+        """From now on the signal is remembered, and ends nothing: it may come early, and again."""
+        signal.signal(self.number, lambda *_: self._came.set())
+
+    def wait(self, runs: Callable[[], bool], expected: Callable[[], float | None]) -> bool:
+        """Wait for the signal; false when the job has ended before.
+
+        Whether a snapshot fits into the grace is told at the begin, and again whenever that has changed.
+
+        :param runs: whether the job does.
+        :param expected: after how many seconds a snapshot would be durable.
+        """
+        fitted: bool | None = None
+        forecast, distance = time.monotonic(), _FIRST_FORECAST
+        while True:
+            if time.monotonic() >= forecast:
+                fits, text = verdict(expected(), self.grace)
+                if fits != fitted:
+                    self.tell(text)
+                fitted, forecast = fits, time.monotonic() + distance.total_seconds()
+                distance = min(2 * distance, _FORECAST)
+            if self._came.wait(_LOOK.total_seconds()):
+                return True
+            if not runs():
+                return False
+
+    def insist(self, take: Callable[[], T]) -> T:
+        """Take, again and again while the grace lasts, as long as it may help.
+
+        :raises CwError: why the last take did not succeed.
+        """
+        begun, told = time.monotonic(), ""
+        while True:
+            try:
+                return take()
+            except CwError as error:
+                busy = isinstance(error, BusyError)
+                helps = busy or (
+                    error.exit_code in _MAY_PASS
+                    and error.code not in ("job-ended", "not-ended")
+                    and not signal_behind(error)
+                )
+                if not helps or time.monotonic() - begun >= self.grace.total_seconds():
+                    raise
+                if error.message != told:
+                    self.tell(f"{error.message} Trying again while the grace lasts")
+                told = error.message
+                time.sleep((_LOOK if busy else _NEXT_TRY).total_seconds())

@@ -1,0 +1,155 @@
+"""A job that one command restores or starts, awaits, and saves when its node is taken away.
+
+Jobs on several nodes: :mod:`supervised_nodes`.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.lead.restore import RestoreRequest, restore
+from cw_snapshot.coordinator.lead.take import TakeRequest, take
+from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
+from cw_snapshot.coordinator.records.jobs import JobState, JobStore, wait
+from cw_snapshot.coordinator.records.operation_records import ended_with
+from cw_snapshot.coordinator.resume.notice import expected_durable
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.snapshot.findings import together
+from cw_snapshot.storage.commit import SnapshotRef
+from cw_snapshot.storage.repository import Repository
+
+Tell = Callable[[str], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Files:
+    """What `--files` asks for."""
+
+    policy: FilePolicy
+    folder: Path | None = None
+
+
+class Supervised(ABC):
+    """What can be done with the job."""
+
+    repository: Repository
+    log_begin: int | None
+    """Where in its log the output of this incarnation begins, in bytes; None: where the log ends now."""
+
+    @abstractmethod
+    def refuse_if_running(self) -> None:
+        """:raises CwError: it runs, or may."""
+
+    @abstractmethod
+    def restore(self, ref: SnapshotRef) -> None:
+        """Bring it back, or raise and leave nothing behind."""
+
+    @abstractmethod
+    def start(self) -> None:
+        """Start it from the beginning."""
+
+    @abstractmethod
+    def describe(self) -> dict[str, Any]:
+        """`incarnation`, `command`, and where it is."""
+
+    @abstractmethod
+    def runs(self) -> bool:
+        """Whether all of it does. Cheap: it is asked some times a second."""
+
+    @abstractmethod
+    def expected(self) -> float | None:
+        """After how many seconds a snapshot would be durable, as far as that is known."""
+
+    @abstractmethod
+    def save(self) -> str:
+        """Take it, and end it once that is durable; returns the snapshot's id."""
+
+    @abstractmethod
+    def end(self) -> None:
+        """Tell it to end, as its scheduler does."""
+
+    @abstractmethod
+    def wait(self) -> int:
+        """Wait for its end; returns its status, or 75 when a `take --stop` has saved and ended it."""
+
+
+class _Quiet:
+    """Nobody watches a batch job."""
+
+    def phase(self, name: str) -> None: ...
+    def pages(self, *_: object) -> None: ...
+
+
+@dataclass(slots=True)
+class OnThisNode(Supervised):
+    """A job of this node."""
+
+    request: StartRequest
+    repository: Repository
+    settings: Settings
+    files: Files
+    tell: Tell
+    log_begin: int | None = 0
+
+    @property
+    def _store(self) -> JobStore:
+        return JobStore(self.settings.state_dir)
+
+    def refuse_if_running(self) -> None:
+        self._store.refuse_if_running(self.request.job)
+
+    def restore(self, ref: SnapshotRef) -> None:
+        request = RestoreRequest(ref, self.files.policy, self.files.folder)
+        report = restore(request, self._store, self.repository, self.settings, _Quiet())
+        self.log_begin = report.log_begin
+        for line in report.notes:
+            self.tell(f"note: {line}")
+
+    def start(self) -> None:
+        start_job(self._store, self.request, caller_environment())
+
+    def describe(self) -> dict[str, Any]:
+        record = self._store.find(self.request.job).record
+        return {"incarnation": record.incarnation, "command": record.command, "log": record.log}
+
+    def runs(self) -> bool:
+        return self._store.find(self.request.job).runs
+
+    def _take(self) -> TakeRequest:
+        record = self._store.running(self.request.job)
+        return TakeRequest(record.id, record.root_pid, record, stop=True, gpu=self.request.gpu)
+
+    def expected(self) -> float | None:
+        try:
+            return expected_durable(self._take(), self.settings)
+        except CwError:  # it has just ended
+            return None
+
+    def save(self) -> str:
+        report = take(self._take(), self._store, self.repository, self.settings, _Quiet())
+        for finding in together(report.findings):
+            self.tell(f"warning: {finding}")
+        return report.snapshot
+
+    def end(self) -> None:
+        with suppress(CwError, ProcessLookupError):  # it has just ended
+            os.kill(self._store.running(self.request.job).init, signal.SIGTERM)
+
+    def wait(self) -> int:
+        view = wait(self._store, self.request.job)
+        self.tell(f"{self.request.job} {view.describe()}")
+        if view.signal == signal.SIGKILL and (
+            saved := ended_with(self.settings.state_dir, view.record.id, view.record.started)
+        ):
+            self.tell(f"it was saved as {saved}")
+            return int(ExitCode.AGAIN)
+        return int(ExitCode.INTERNAL) if view.state is JobState.LOST else view.exit_code or 0

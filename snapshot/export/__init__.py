@@ -1,0 +1,4 @@
+"""Folders of images that plain criu restores.
+
+Knows nothing of the store, and starts no process.
+"""

@@ -1,0 +1,91 @@
+"""A tree's images as plain criu restores them, in a folder that needs nothing of ours."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot import mended_images, privileges
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.export.pages import PagesImage, add_memory
+from cw_snapshot.snapshot.export.script import CARRIED, LOCK, PlainTree, carried_name, page, script
+from cw_snapshot.snapshot.files.records import FileRecord, leading
+from cw_snapshot.snapshot.files.restore import ImageEdit, edit_images
+from cw_snapshot.snapshot.files.sink import FileSink
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.memory import family_images
+from cw_snapshot.snapshot.network import lock as network_lock
+from cw_snapshot.snapshot.skeleton import (
+    append_to_log,
+    come_back_running,
+    forget_death_signal,
+    outside_pipes,
+    pid_floor,
+    used_pids,
+)
+
+
+class PlainRestore:
+    """The folder of one tree. The methods are called in their order here.
+
+    :param folder: new, of mode 0700.
+    :param metadata: what :func:`cw_snapshot.snapshot.describe.metadata` wrote at the take.
+    """
+
+    def __init__(self, folder: Path, metadata: Mapping[str, Any]) -> None:
+        self._folder = folder
+        self._metadata = metadata
+        self._files = [FileRecord.from_json(record) for record in metadata["files"]]
+
+    def file_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
+        """Sinks for criu's images and the files that are carried; `streams` gives the sizes of all that
+        have one. They are to be closed."""
+        places = {f.carried: self._folder / CARRIED / carried_name(f) for f in self._files if f.carried}
+        for name in streams:
+            kind, _, file_name = name.partition("/")
+            if kind == "image":
+                places[name] = self._folder / Path(file_name).name
+            elif kind == family_images.FOLDER:
+                places[name] = self._folder / kind / Path(file_name).name
+        for folder in {path.parent for path in places.values()}:
+            folder.mkdir(mode=0o700, exist_ok=True)
+        family_images.link(self._folder)
+        return {name: FileSink(path, streams[name]) for name, path in places.items()}
+
+    def memory_sink(self, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage:
+        """A sink for the pages of a process. It is to be closed."""
+        return add_memory(self._folder, ns_pid, data, zeros)
+
+    def finish(self, title: str, user: str | None) -> None:
+        """Make the images fit a restore without us, and write how it is done.
+
+        :param title: says which job, snapshot and node it is.
+        :param user: as in :func:`privileges.owner_of`.
+        """
+        folder, metadata = self._folder, self._metadata
+        grows = {f.path for f in leading(self._files) if f.writable and f.append}
+        edit_images(folder, {f.id: ImageEdit(any_size=True) for f in self._files if f.path in grows})
+        mended_images.before_export(folder)
+        forget_death_signal(folder)
+        come_back_running(folder, metadata["stopped_before"])
+        pipes = outside_pipes(folder, metadata["stdio"])
+        append_to_log(folder, {pipe for pipe, fd in pipes.items() if fd})
+        used = used_pids(folder)
+        connections = list(network_lock.connections(folder))
+        table = network_lock.table_name(images.run_id(folder)) if connections else ""
+        if table:
+            _write(folder / LOCK, network_lock.rules(table, connections).encode(), 0o600)
+        owner = privileges.owner_of(metadata, user)
+        asked = privileges.of_images(folder, owner)
+        tree = PlainTree(
+            title, metadata, self._files, pipes, pid_floor(used, procfs.pid_max()), table, owner, asked
+        )
+        _write(folder / "RESTORE.md", page(tree), 0o600)
+        _write(folder / "restore.sh", script(tree), 0o700)
+
+
+def _write(path: Path, data: bytes, mode: int) -> None:
+    path.write_bytes(data)
+    path.chmod(mode)

@@ -1,0 +1,107 @@
+"""CRIU's images with all memory in them, so that plain criu restores a tree without us.
+
+A take leaves private pages out of criu's images, and a restore pours them itself. Here they are put
+where criu looks for them: `pages-ID.img` has the bytes of all pages that `pagemap-PID.img` lists as
+present, in the order of that list (criu/pagemap.c).
+"""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_right
+from collections.abc import Sequence
+from itertools import accumulate
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.images import Vma
+from cw_snapshot.snapshot.files.sink import write_pieces
+from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.kernel.vm_io import Piece
+from cw_snapshot.snapshot.memory.family_images import PE_PRESENT, pagemap_entry, run_of
+
+
+class PagesImage:
+    """The pages image of a process, which takes its pages in any order (a PageSink).
+
+    :param runs: the pages that it takes, ascending.
+    :param offsets: where in the file each run begins.
+    """
+
+    def __init__(self, path: Path, runs: Runs, offsets: Sequence[int]) -> None:
+        self._starts = [start for start, _ in runs]
+        self._offsets = offsets
+        self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
+
+    def write(self, pieces: Sequence[Piece]) -> None:
+        write_pieces(self._fd, [(self._offset(start), data) for start, data in pieces])
+
+    def _offset(self, address: int) -> int:
+        run = bisect_right(self._starts, address) - 1
+        return self._offsets[run] + address - self._starts[run]
+
+    def zero(self, start: int, nbytes: int) -> None:
+        """The file was made of zeros; where they need not be in it they are not listed."""
+
+    def close(self) -> None:
+        os.close(self._fd)
+
+
+def add_memory(folder: Path, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage:
+    """List the private pages of a process in its images, and make room for them.
+
+    :param data, zeros: its pages as they are stored, ascending.
+    :returns: where the bytes of `data` go.
+    """
+    own = joined([*data, *written_zeros(images.vmas(folder, ns_pid), zeros)])
+    listing = folder / f"pagemap-{ns_pid}.img"
+    head, *entries = images.load(listing, "pagemap", "pagemap_entry", head="pagemap_head")
+    path = folder / f"pages-{head.pages_id}.img"
+    before = path.read_bytes() if path.exists() else b""  # of the kernel's own mappings: a few pages
+    found: list[tuple[Any, int, bytes | None]] = []
+    at = 0
+    for entry in entries:
+        size = run_of(entry)[1] if entry.flags & PE_PRESENT else 0
+        found.append((entry, size, before[at : at + size]))
+        at += size
+    found += [(pagemap_entry(start, size, PE_PRESENT), size, None) for start, size in own]
+    found.sort(key=lambda item: item[0].vaddr)
+    offsets = [0, *accumulate(size for _, size, _ in found)]
+    images.store(listing, [head, *(entry for entry, _, _ in found)])
+    with path.open("wb") as file:
+        path.chmod(0o600)
+        file.truncate(offsets[-1])
+        for (_, _, kept), offset in zip(found, offsets, strict=False):
+            if kept:
+                file.seek(offset)
+                file.write(kept)
+    return PagesImage(path, own, [o for (_, _, kept), o in zip(found, offsets, strict=False) if kept is None])
+
+
+def written_zeros(mappings: Sequence[Vma], zeros: Runs) -> Runs:
+    """The zero pages that must be in the images: an absent page of a private file mapping shows the
+    file, one of anonymous memory is zero. Both are ascending."""
+    found = []
+    at = 0
+    for start, size in zeros:
+        while at < len(mappings) and mappings[at].start < start + size:
+            vma = mappings[at]
+            begin, end = max(start, vma.start), min(start + size, vma.end)
+            if begin < end and not vma.anonymous:
+                found.append((begin, end - begin))
+            if vma.end > start + size:  # the next zeros may be in it too
+                break
+            at += 1
+    return found
+
+
+def joined(runs: Runs) -> Runs:
+    """Runs in order, those that touch as one."""
+    found: list[tuple[int, int]] = []
+    for start, size in sorted(runs):
+        if found and sum(found[-1]) == start:
+            found[-1] = (found[-1][0], found[-1][1] + size)
+        else:
+            found.append((start, size))
+    return found

@@ -1,0 +1,237 @@
+"""What is written beside a tree's images so that somebody can restore it with criu alone: a script that
+does what a restore of ours does besides, and a page that says what must be there."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from cw_snapshot.snapshot import privileges
+from cw_snapshot.snapshot.files import place_evidence
+from cw_snapshot.snapshot.files.place_evidence import Need
+from cw_snapshot.snapshot.files.records import FileRecord, leading
+
+_PERMISSIONS = 0o7777
+
+CARRIED = "carried"
+"""Folder beside the images, of the files whose bytes are in the snapshot."""
+LOCK = "lock.nft"
+
+_SCRIPT = """\
+#!/bin/sh
+# Restores {title} with criu alone; see RESTORE.md.
+# The job lives as long as this script: SIGTERM, or Ctrl-C, ends both. CRIU names another criu, with options
+# if need be; HOLD a file for which the rebuilt job waits before it goes on.
+set -eu
+cd "$(dirname "$0")"
+
+# criu calls this script, too, at each of its stages.
+if [ -n "${{CRTOOLS_SCRIPT_ACTION:-}}" ]; then
+    [ "$CRTOOLS_SCRIPT_ACTION" = post-restore ] && [ -n "${{HOLD:-}}" ] || exit 0
+    : > rebuilt
+    while [ ! -e "$HOLD" ]; do sleep 0.05; done
+    exit 0
+fi
+
+fail() {{
+    printf 'restore.sh: %s\\n' "$*" >&2
+    exit 1
+}}
+
+[ "$(id -u)" = 0 ] || fail "run it as root"
+criu=${{CRIU:-criu}}
+command -v "${{criu%% *}}" >/dev/null || fail "there is no ${{criu%% *}}: RESTORE.md tells how to get it"
+case "${{HOLD:-/}}" in /*) ;; *) fail "HOLD must be a path that begins with /" ;; esac
+[ -z "${{HOLD:-}}" ] || [ ! -e "$HOLD" ] || fail "$HOLD exists already; the job would not wait"
+# criu would take away sockets of a job that runs. It holds the lock, too.
+exec 8>running
+flock --nonblock 8 || fail "the job that was restored here runs still"
+rm -f rebuilt
+
+# direct PATH: root follows no symbolic link that a user has made.
+direct() {{
+    path=$1
+    while [ -n "$path" ]; do
+        [ ! -L "$path" ] || [ "$(stat -c %u -- "$path")" = 0 ] || fail "$path is a user's symbolic link"
+        path=${{path%/*}}
+    done
+}}
+
+# trusted WHAT: more than the job's owner may do.
+trusted() {{
+    [ "${{TRUST:-}}" = 1 ] || fail "$1; if you trust whoever wrote this snapshot, set TRUST=1"
+}}
+
+# unchanged COPY FILE: what the snapshot carries must be as it was, or gone.
+unchanged() {{
+    [ ! -e "$2" ] || cmp -s -- "$1" "$2" || fail "$2 is not as it was; move it away, then it is made anew"
+}}
+
+# folder MODE OWNER PATH: a temporary folder of the job is made if it is gone.
+folder() {{
+    [ -e "$3" ] || {{ mkdir -p -m "$1" -- "$3" && chown -h -- "$2" "$3"; }}
+}}
+
+# there COPY MODE OWNER FILE: so is a file that the snapshot carries or the job appends to.
+there() {{
+    [ ! -e "$4" ] || return 0
+    mkdir -p -- "${{4%/*}}/"
+    (
+        umask 077 && set -C && exec 7>"$4" && [ -f /proc/self/fd/7 ] &&
+            cp --sparse=always -- "$1" /proc/self/fd/7 &&
+            chown -- "$3" /proc/self/fd/7 && chmod -- "$2" /proc/self/fd/7
+    )
+    printf 'restore.sh: made %s\\n' "$4" >&2
+}}
+
+{files}
+{lock}
+# In a pid namespace of its own the job's pids are free; criu is its first process and ends when the
+# job has ended. It begins above the job's pids.
+status=0
+exec 9<&0  # else a command in the background reads nothing
+unshare --pid --mount --ipc --fork --kill-child --mount-proc \\
+    sh -c 'echo {floor} > /proc/sys/kernel/ns_last_pid && exec setsid "$@"' sh \\
+    $criu restore --images-dir "$PWD" --log-file restore.log -v2 --action-script ./restore.sh \\
+    {options} <&9 9<&- &
+job=$!
+trap 'kill -KILL "$job"' HUP INT TERM
+wait "$job" || status=$?
+{unlock}
+[ "$status" = 0 ] || grep -s 'Error (' restore.log >&2 || true
+exit "$status"
+"""
+
+_OPTIONS = (
+    "--tcp-established",
+    "--network-lock nftables",
+    "--ext-unix-sk",
+    "--file-locks",
+    "--link-remap",
+    "--manage-cgroups=ignore",
+)
+"""As in `dump_options.restore_options`."""
+
+_PAGE = """\
+# {title}
+
+The images of criu {criu} are in this folder, with all memory in them. Whoever can read them reads the job's
+keys, tokens and data. Whoever can write them runs code as root when they are restored.
+
+    ./restore.sh
+
+as root brings the job back, without cw-snapshot. The script lives as long as the job, and ends it when it is
+interrupted or gets a SIGTERM; `setsid ./restore.sh &` leaves both in the background.
+
+It needs util-linux{nft}, and criu {criu} or newer. Where the distribution's is older,
+`scripts/criu-bundle /opt/criu` of cw-snapshot's sources unpacks one, and `CRIU=/opt/criu/criu` names it.
+Further needed:
+
+
+- no other copy of the job that runs: both would write to the same files;
+- a processor with the instructions of the one it was taken on, kernel {kernel} or one like it;
+- the programs, libraries and data that the job had open, {files} files, at the same paths with the same
+  content. criu compares sizes and, of libraries, build-ids, and names in `restore.log` what differs. It does
+  not compare the content of data;
+{more}
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class PlainTree:
+    """What script and page are made of."""
+
+    title: str
+    """Which job, snapshot and node it is."""
+    metadata: Mapping[str, Any]
+    """Of the tree, as :func:`cw_snapshot.snapshot.describe.metadata` wrote it."""
+    files: Sequence[FileRecord]
+    pipes: Mapping[str, int]
+    """Pipes to the outside, and the descriptor that each was."""
+    pid_floor: int
+    table: str
+    """The nft table that keeps its connections silent until they are all there; empty without any."""
+    owner: int
+    """Uid of the job's recorded owner."""
+    privileges: Sequence[str]
+    """What the images ask for beyond the owner's rights."""
+
+
+def script(tree: PlainTree) -> bytes:
+    """The text of `restore.sh`."""
+    options = list(_OPTIONS)
+    options += [f"--inherit-fd {shlex.quote(f'fd[{fd}]:{pipe}')}" for pipe, fd in tree.pipes.items()]
+    if tree.metadata["shell_job"]:
+        options.append("--shell-job")
+    text = _SCRIPT.format(
+        title=" ".join(tree.title.split()),
+        files="".join(f"{line}\n" for line in _file_lines(tree)),
+        lock=f"# What the job's connections send before both ends exist would break them.\nnft -f {LOCK}\n"
+        if tree.table
+        else "",
+        floor=tree.pid_floor,
+        options=" \\\n    ".join(options),
+        unlock=f"nft delete table inet {shlex.quote(tree.table)} 2> /dev/null || true" if tree.table else "",
+    )
+    return os.fsencode(text)
+
+
+def _file_lines(tree: PlainTree) -> list[str]:
+    """All checks, then all changes. Every word is quoted."""
+    files, places = leading(tree.files), place_evidence.of_metadata(tree.metadata)
+    checks = [shlex.join(["trusted", line]) for line in tree.privileges]
+    paths = [record.path for record in files] + [place.path for place in places]
+    checks += [shlex.join(["direct", path]) for path in paths]
+    changes = [
+        shlex.join(["folder", f"{p.mode & _PERMISSIONS or 0o700:o}", f"{p.uid}:{p.gid}", p.path])
+        for p in places
+        if p.need in (Need.FOLDER, Need.ABOVE) and p.volatile and p.made
+    ]
+    for record in files:
+        grows = record.writable and record.append
+        copy = f"{CARRIED}/{carried_name(record)}" if record.carried else "/dev/null"
+        if record.carried and not grows:
+            checks.append(shlex.join(["unchanged", copy, record.path]))
+        if record.carried or grows:
+            asked = privileges.of_files([record], tree.owner)
+            checks += [f"[ -e {shlex.quote(record.path)} ] || trusted {shlex.quote(line)}" for line in asked]
+            mode, owner = f"{record.mode & _PERMISSIONS:o}", f"{record.uid}:{record.gid}"
+            changes.append(shlex.join(["there", copy, mode, owner, record.path]))
+    return checks + changes
+
+
+def carried_name(record: FileRecord) -> str:
+    """What the copy of a carried file is called beside the images."""
+    return record.carried.replace("/", "-")
+
+
+def page(tree: PlainTree) -> bytes:
+    """The text of `RESTORE.md`."""
+    files = leading(tree.files)
+    written = sorted(f.path for f in files if f.writable and not f.append and not f.carried)
+    places = [place for place in place_evidence.of_metadata(tree.metadata) if place.path != "/"]
+    more = [f"- the folder `{p.path}`;" for p in places if p.need in (Need.FOLDER, Need.ABOVE)]
+    more += [f"- the FIFO `{p.path}`;" for p in places if p.need is Need.FIFO]
+    more += [f"- `{path}`, which the job writes to, with the size it had;" for path in written]
+    connections = [s for s in tree.metadata["sockets"] if s["kind"] == "tcp"]
+    if used := sorted({s["local"].rpartition(":")[0] for s in connections}):
+        more.append(f"- the addresses that it used: {', '.join(used)}.")
+    if {s["remote"] for s in connections if s["remote"]} - {s["local"] for s in connections}:
+        more.append(
+            "\nIt has connections to other nodes. They come back if all nodes are restored together:\n"
+            "\n    HOLD=/tmp/go ./restore.sh\n"
+            "\non each, and when every folder has a file `rebuilt`, `touch /tmp/go` on all of them.\n"
+            "Connections to what is not restored are reset."
+        )
+    text = _PAGE.format(
+        title=tree.title,
+        criu=tree.metadata["platform"]["criu"],
+        kernel=tree.metadata["platform"]["kernel"],
+        nft=", nft" if tree.table else "",
+        files=len(files),
+        more="\n".join(more),
+    )
+    return os.fsencode(text)

@@ -1,0 +1,77 @@
+"""Ghosts: deleted files of a job, whose bytes are in criu's images.
+
+criu makes them again beside the deleted name while it restores, and leaves them when it is killed. It names
+them `PATH.cr.ID.ghost` and refuses to use one that exists (criu/files-reg.c, ghost_path and mkreg_ghost);
+where the folder is gone it takes the next one above (trim_last_parent).
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import struct
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import absolute
+from cw_snapshot.snapshot.kernel.trusted_paths import hold
+
+_GHOST = 1
+"""criu/images/remap-file-path.proto."""
+
+
+_MAGIC = struct.pack("<II", 0x54564319, 0x52583605)
+"""criu/include/magic.h: IMG_COMMON_MAGIC, GHOST_FILE_MAGIC."""
+
+
+def write_image(folder: Path, number: int, file: Path) -> None:
+    """Write the image of a ghost (criu/files-reg.c, dump_ghost_file).
+
+    :param number: of the ghost, as its remap entries say.
+    :param file: whose bytes, owner, mode and times it gets.
+    """
+    with file.open("rb") as source:
+        seen = os.fstat(source.fileno())
+        entry = images.message("ghost_file", "ghost_file_entry")(
+            uid=seen.st_uid, gid=seen.st_gid, mode=seen.st_mode
+        )
+        for time, nanoseconds in ((entry.atim, seen.st_atime_ns), (entry.mtim, seen.st_mtime_ns)):
+            time.tv_sec, time.tv_usec = nanoseconds // 10**9, nanoseconds % 10**9 // 1000
+        head = entry.SerializeToString()
+        with (folder / f"ghost-file-{number:x}.img").open("xb") as image:
+            image.write(_MAGIC + struct.pack("<I", len(head)) + head)
+            shutil.copyfileobj(source, image)
+
+
+def names(folder: Path) -> list[Path]:
+    """What the ghosts of the images in `folder` are called while criu restores them."""
+    path = folder / "remap-fpath.img"
+    if not path.exists():
+        return []
+    remaps = {
+        e.orig_id: e.remap_id
+        for e in images.load(path, "remap_file_path", "remap_file_path_entry")
+        if e.remap_type == _GHOST
+    }
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    return [
+        _reachable(Path(f"{absolute(e.reg.name)}.cr.{remaps[e.id]:x}.ghost"))
+        for e in entries
+        if e.id in remaps and e.HasField("reg")
+    ]
+
+
+def _reachable(path: Path) -> Path:
+    parent = path.parent
+    while not parent.is_dir() and parent != parent.parent:
+        parent = parent.parent
+    return parent / path.name
+
+
+def remove(ghosts: Iterable[Path]) -> None:
+    """Remove what was left of a restore; no restore of these images may be under way."""
+    for ghost in ghosts:
+        with suppress(OSError), hold(ghost.parent) as folder:  # not there, as a rule
+            os.unlink(ghost.name, dir_fd=folder.fd)

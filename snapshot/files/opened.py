@@ -1,0 +1,91 @@
+"""Making sure that criu opens the job's files and no others.
+
+criu opens them by name, as root, and follows links. So the names are checked once more just before it starts,
+and what it did open is checked while it still holds the tasks. A user who swaps a name in between loses the
+restore and gains nothing.
+"""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.place_evidence import Need, imaged
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolute
+from cw_snapshot.snapshot.files.survey import FilesDifferError, foreign
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.trusted_paths import ForeignLinkError, hold
+
+
+class OpenedFiles:
+    """The files that the images in `folder` name.
+
+    :raises FilesDifferError: a name leads to somebody else's file.
+    """
+
+    def __init__(self, folder: Path, records: Iterable[FileRecord]) -> None:
+        self._folder = folder
+        self._records = {record.id: record for record in records}
+        self._exposed: dict[int, str] = {}
+        """By id, the paths that a user can change, with root's links resolved."""
+        deleted = images.remapped(folder)
+        for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
+            if entry.HasField("reg") and not (path := absolute(entry.reg.name)).startswith(KERNEL_S_OWN):
+                if entry.id in deleted:
+                    self._check_name(str(Path(path).parent))
+                elif exposed := self._check_name(path, entry.id):
+                    self._exposed[entry.id] = exposed
+        for place in imaged(folder):
+            if place.need is Need.SOCKET:
+                self._check_name(place.path)
+
+    def _check_name(self, path: str, file_id: int = 0) -> str:
+        """Returns the resolved path if a user can change where it leads; else empty."""
+        try:
+            with hold(path) as held:
+                self._check_owner(file_id, held.stat)
+                return os.readlink(held.path) if held.exposed else ""
+        except ForeignLinkError as error:
+            raise FilesDifferError(count=1, evidence=[f"{path}: {error.strerror}"]) from error
+        except OSError:  # criu makes terminals itself, and reports what else is missing
+            return "" if path.startswith("/dev/pts/") else path
+
+    def _check_owner(self, file_id: int, now: os.stat_result) -> None:
+        if (record := self._records.get(file_id)) and (why := foreign(record, now)):
+            raise FilesDifferError(count=1, evidence=[f"{record.path}: {why}"])
+
+    def check(self, pids: Mapping[int, int]) -> None:
+        """Compare what the restored tasks hold.
+
+        :param pids: as we see them, by the pids in the images.
+        """
+        for ns_pid, pid in pids.items() if self._exposed else ():
+            if images.has_memory(self._folder, ns_pid):
+                for file_id, link in self._links(ns_pid, pid):
+                    if path := self._exposed.get(file_id):
+                        self._check_opened(file_id, path, procfs.PROC / str(pid) / link)
+
+    def _check_opened(self, file_id: int, path: str, link: Path) -> None:
+        opened = os.readlink(link)
+        if opened != path:
+            raise FilesDifferError(count=1, evidence=[f"{path}: it led to {opened} during the restore"])
+        self._check_owner(file_id, link.stat())
+
+    def _links(self, ns_pid: int, pid: int) -> Iterator[tuple[int, str]]:
+        """File ids, each with its link in /proc/PID."""
+        (ids,) = images.load(self._folder / f"ids-{ns_pid}.img", "core", "task_kobj_ids_entry")
+        if (table := self._folder / f"fdinfo-{ids.files_id}.img").exists():
+            yield from ((e.id, f"fd/{e.fd}") for e in images.load(table, "fdinfo", "fdinfo_entry"))
+        (fs,) = images.load(self._folder / f"fs-{ns_pid}.img", "fs", "fs_entry")
+        yield fs.cwd_id, "cwd"
+        of_files = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
+        vmas = [
+            v for v in images.vmas(self._folder, ns_pid) if v.status & of_files and v.file_id in self._exposed
+        ]
+        mappings = procfs.mappings(pid) if vmas else []
+        for vma in vmas:  # the kernel may have merged neighbours
+            now = mappings[bisect_right(mappings, vma.start, key=lambda m: m.start) - 1]
+            yield vma.file_id, f"map_files/{now.start:x}-{now.end:x}"

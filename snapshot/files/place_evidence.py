@@ -1,0 +1,196 @@
+"""Places in the file system that criu needs beside regular files, and what a take writes down of them.
+
+criu binds a unix socket where its path says, and opens a FIFO and the folders that the job works in or has
+open, but it makes none of these places. Where a job keeps them in /tmp, /run or /dev/shm, as Python's
+multiprocessing does, the job itself removes them at its end, and a reboot or another machine has none.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import stat
+import struct
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from enum import StrEnum
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolute, is_volatile, under
+from cw_snapshot.snapshot.kernel.trusted_paths import hold, look
+
+_ESTABLISHED = 1
+"""include/net/tcp_states.h; such a socket has the name of the one that it was accepted from."""
+_SOCK_DGRAM = 2
+_EXTERNAL = 1
+"""USK_EXTERN (criu/sk-unix.c): of a process outside the job."""
+
+_PRIVATE = 0o700
+_MOST_TEMPORARY = 64
+_COUNTED = 1000
+"""Entries of a folder, after which nobody counts on."""
+
+
+class Need(StrEnum):
+    """What a place is to criu."""
+
+    FOLDER = "folder"
+    """The job works in it or has it open."""
+    FIFO = "fifo"
+    SOCKET = "socket"
+    """A unix socket is bound there. criu makes it, and removes an old one (criu/sk-unix.c, unlink_sk)."""
+    ABOVE = "above"
+    """A folder in which one of the others is, or a temporary one that the job may only remember."""
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """One place that has to be there before criu restores."""
+
+    path: str
+    """Absolute, in the job's mount namespace."""
+    need: Need
+    mode: int = 0
+    """Permissions; 0: not known."""
+    uid: int = 0
+    gid: int = 0
+    made: bool = False
+    """The job has made it, or nothing is lost with what was in it."""
+    entries: int = 0
+    """What was in a folder and is in no snapshot; counted up to some number."""
+
+    @property
+    def volatile(self) -> bool:
+        return is_volatile(self.path)
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any]) -> Place:
+        return cls(**{**data, "need": Need(data["need"])})
+
+
+def imaged(folder: Path) -> list[Place]:
+    """The places that criu's images in `folder` need, without those of what was deleted: criu makes them for
+    a moment."""
+    deleted = images.remapped(folder)
+    found: dict[str, Place] = {}
+    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
+        if entry.HasField("reg") and entry.id not in deleted:
+            reg = entry.reg
+            path = absolute(reg.name)
+            need = {stat.S_IFDIR: Need.FOLDER, stat.S_IFIFO: Need.FIFO}.get(stat.S_IFMT(reg.mode))
+            if need and not path.startswith(KERNEL_S_OWN):
+                found[path] = Place(path, need, stat.S_IMODE(reg.mode))
+        elif entry.HasField("usk") and (path := _bound(entry.usk)):
+            perms = entry.usk.file_perms
+            found[path] = Place(path, Need.SOCKET, stat.S_IMODE(perms.mode), perms.uid, perms.gid)
+    return list(found.values())
+
+
+def _bound(usk: Any) -> str:
+    """Where criu will bind a socket in the file system; empty: nowhere (criu/sk-unix.c, bind_unix_sk)."""
+    name = os.fsdecode(bytes(usk.name).rstrip(b"\0"))
+    accepted = usk.type != _SOCK_DGRAM and usk.state == _ESTABLISHED
+    if not name or usk.name[:1] == b"\0" or usk.deleted or accepted or usk.uflags & _EXTERNAL:
+        return ""
+    return os.path.normpath(PurePosixPath("/", usk.name_dir, name))
+
+
+def temporary(tmpdir: str, root: Path, began: float, uid: int) -> list[Place]:
+    """Folders that the job has probably made with mkdtemp or `mktemp -d`, the oldest first.
+
+    A program may hold nothing open in one and still count on it, as wandb does. Nothing proves who made a
+    folder, but such names are random: making a stranger's again, empty, disturbs nobody.
+    """
+    top, found = os.path.normpath(tmpdir), []
+    with suppress(OSError), hold(top, root) as folder:
+        for path in folder.path.glob("tmp*") if is_volatile(f"{top}/") else ():
+            with suppress(OSError):
+                seen, made = path.lstat(), born(path) or 0
+                if (seen.st_mode, seen.st_uid) == (stat.S_IFDIR | _PRIVATE, uid) and made >= began:
+                    found.append((made, f"{top}/{path.name}"))
+    return [Place(path, Need.ABOVE, _PRIVATE, uid, made=True) for _, path in sorted(found)[:_MOST_TEMPORARY]]
+
+
+def read(places: Iterable[Place], root: Path, began: float, files: Sequence[FileRecord]) -> list[Place]:
+    """Places with what the file system tells of them, and the folders in which they and the job's files are.
+
+    :param root: the job's file system root as we reach it.
+    :param began: when the job did, in seconds since 1970.
+    :param files: of the job; some are carried in the snapshot.
+    """
+    kept = {record.path for record in files if record.carried}
+    found = {place.path: place for place in places}
+    below: list[Place | FileRecord] = [*found.values(), *(r for r in files if r.carried or r.writable)]
+    for one in below:
+        needs_parent = isinstance(one, Place) and one.need is not Need.FOLDER
+        for number, parent in enumerate(map(str, PurePosixPath(one.path).parents)):
+            if is_volatile(parent) or (number == 0 and needs_parent):
+                found.setdefault(parent, Place(parent, Need.ABOVE, _PRIVATE, one.uid, one.gid, made=True))
+    kept.update(found)
+    known = (_seen(place, root, began, kept) for place in found.values())
+    # A folder that the job is filling may be a checkpoint: half of it must not replace a whole one.
+    filled = {str(PurePosixPath(r.path).parent) for r in files if r.sequential and not r.append}
+    known = (replace(p, made=False) if p.entries and p.path in filled else p for p in known)
+    return sorted(known, key=lambda place: place.path)
+
+
+def _seen(place: Place, root: Path, began: float, kept: Collection[str]) -> Place:
+    path = under(root, place.path)
+    try:
+        now = look(place.path, root)
+    except OSError:  # the job goes on, and may have removed it just now
+        return place
+    place = replace(place, mode=stat.S_IMODE(now.st_mode), uid=now.st_uid, gid=now.st_gid)
+    if not place.volatile or place.need in (Need.FIFO, Need.SOCKET):
+        return replace(place, made=place.need is not Need.FOLDER)
+    own = (born(path) or 0) >= began
+    if place.need is Need.ABOVE and not own:
+        return place  # the rest of it is not the job's
+    entries = sum(1 for _ in _content(path, place.path, kept))
+    return replace(place, made=own or not entries, entries=entries)
+
+
+def _content(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
+    """What no restore would bring back of a folder: all but sockets, FIFOs and `kept`."""
+    count = 0
+    with suppress(OSError), os.scandir(path) as entries:
+        for entry in entries:
+            mode = entry.stat(follow_symlinks=False).st_mode
+            if not (stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode) or f"{name}/{entry.name}" in kept):
+                yield entry.name
+            if (count := count + 1) == _COUNTED:
+                return
+
+
+_AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _STATX_BTIME = -100, 0x100, 0x800
+_BIRTH = struct.Struct("=I76xqI")
+"""struct statx (linux/stat.h): what is known, and stx_btime."""
+
+
+def born(path: Path) -> float | None:
+    """When a file was made, in seconds since 1970; None where the file system does not tell."""
+    buffer = ctypes.create_string_buffer(256)
+    name = os.fsencode(path)
+    if ctypes.CDLL(None).statx(_AT_FDCWD, name, _AT_SYMLINK_NOFOLLOW, _STATX_BTIME, buffer):
+        return None
+    known, seconds, nanoseconds = _BIRTH.unpack_from(buffer)
+    return seconds + nanoseconds / 1e9 if known & _STATX_BTIME else None
+
+
+def of_metadata(metadata: Mapping[str, Any]) -> list[Place]:
+    """The places of a snapshot. Older ones name folders only, and sockets."""
+    if "places" in metadata:
+        return [Place.from_json(place) for place in metadata["places"]]
+    found = {path: Place(path, Need.FOLDER) for path in metadata["directories"]}
+    uid = metadata["processes"][0].get("uid", 0)
+    for socket in metadata["sockets"]:
+        above = str(PurePosixPath(socket["local"]).parent)
+        if socket["kind"] == "unix" and is_volatile(above):  # whether criu needs it is not known
+            found.setdefault(above, Place(above, Need.ABOVE, uid=uid, made=True))
+    return list(found.values())

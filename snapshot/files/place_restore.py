@@ -1,0 +1,124 @@
+"""Making again, before a restore, what criu needs in the file system and what went with the job.
+
+Only what the job has evidently made itself is made again, and only in places that don't last
+(:data:`file_records.VOLATILE`); anything else that is missing is a refusal, before a task exists.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.place_evidence import Need, Place
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.rules import Act, Decision
+from cw_snapshot.snapshot.kernel.trusted_paths import hold, look
+from cw_snapshot.snapshot.network.socket_peers import unix_listeners
+
+_KINDS = {
+    Need.FOLDER: (stat.S_ISDIR, "directory"),
+    Need.ABOVE: (stat.S_ISDIR, "directory"),
+    Need.FIFO: (stat.S_ISFIFO, "FIFO"),
+    Need.SOCKET: (stat.S_ISSOCK, "socket"),
+}
+
+
+def decide(place: Place, mode: int | None, *, busy: bool = False) -> tuple[Act, str]:
+    """What to do about a place, and why.
+
+    :param mode: what `stat` tells of what is there now; None: nothing is.
+    :param busy: somebody listens there.
+    """
+    is_right, kind = _KINDS[place.need]
+    if mode is None:
+        if place.need is Need.SOCKET:
+            return Act.USE, ""
+        if place.volatile and place.made:
+            return Act.CREATE, f"it is gone{_lost(place)}"
+        return Act.REFUSE, f"the {kind} does not exist{_lost(place)}"
+    if not is_right(mode):
+        return Act.REFUSE, f"it is no {kind} now"
+    if busy:
+        return Act.REFUSE, "a process that is not of this job listens there; end it"
+    return Act.USE, ""
+
+
+def _lost(place: Place) -> str:
+    return f", and {place.entries} file(s) that it had are not in the snapshot" if place.entries else ""
+
+
+def decide_all(places: Iterable[Place]) -> list[Decision]:
+    """Decide about every place; nothing is changed."""
+    listeners = unix_listeners(os.getpid())
+    decisions = []
+    for place in places:
+        try:
+            now = look(place.path)
+            act, why = decide(place, now.st_mode, busy=place.path in listeners)
+            if (
+                place.volatile and place.mode and now.st_uid not in (0, place.uid)
+            ):  # anybody can be first there
+                act, why = Act.REFUSE, f"it belongs to uid {now.st_uid}, and belonged to uid {place.uid}"
+        except FileNotFoundError:
+            act, why = decide(place, None)
+        except OSError as error:
+            act, why = Act.REFUSE, f"it can't be opened: {error.strerror}"
+        decisions.append(Decision(_as_file(place), act, why))
+    return decisions
+
+
+def _as_file(place: Place) -> FileRecord:
+    """Places are told to the user, and refused, with the files."""
+    return FileRecord(0, place.path, os.O_RDONLY, 0, 0, place.mode, place.uid, place.gid)
+
+
+def make(places: Sequence[Place], decisions: Sequence[Decision], notes: list[str]) -> None:
+    """Make what was decided to be made, with its owner and mode.
+
+    :param notes: gets a line for each, at once: the next one may fail.
+    """
+    decided = {decision.record.path: decision for decision in decisions}
+    for place in sorted(places, key=lambda place: place.path):  # folders before what is in them
+        decision = decided[place.path]
+        if decision.act is Act.CREATE:
+            path = Path(place.path)
+            with hold(path.parent, make=0o755) as parent, suppress(FileExistsError):
+                _make_one(place, parent.fd, path.name)
+                notes.append(f"made {place.path} again; {decision.why}")
+
+
+def forget_modes(folder: Path) -> None:
+    """Have criu take folders and FIFOs with any mode. It would refuse another one (criu/files-reg.c,
+    open_path), as that of `/` is between two machines, and nothing depends on it.
+
+    :param folder: criu's images.
+    """
+    path = folder / "files.img"
+    entries = images.load(path, "fdinfo", "file_entry")
+    for entry in entries:
+        if entry.HasField("reg") and (stat.S_ISDIR(entry.reg.mode) or stat.S_ISFIFO(entry.reg.mode)):
+            entry.reg.ClearField("mode")
+    images.store(path, entries)
+
+
+def _make_one(place: Place, parent: int, name: str) -> None:
+    if place.need is Need.FIFO:
+        os.mkfifo(name, 0o600, dir_fd=parent)
+        flags = os.O_RDWR | os.O_NONBLOCK
+    else:
+        os.mkdir(name, 0o700, dir_fd=parent)
+        flags = os.O_RDONLY | os.O_DIRECTORY
+    made = os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+    try:
+        now = os.fstat(made)
+        if now.st_uid != os.geteuid() or not (stat.S_ISFIFO(now.st_mode) or os.listdir(made) == []):
+            raise OSError(errno.ESTALE, "it was replaced while it was made", place.path)
+        os.fchown(made, place.uid, place.gid)
+        os.fchmod(made, place.mode or 0o700)
+    finally:
+        os.close(made)

@@ -1,0 +1,143 @@
+"""The regular files that a job has open or mapped, as a snapshot records them."""
+
+from __future__ import annotations
+
+import os
+import stat
+import struct
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+
+VOLATILE = ("/tmp", "/run", "/dev/shm")
+"""What is in these is gone after a reboot, and missing on every other node."""
+KERNEL_S_OWN = ("/proc/", "/sys/")
+"""What is read there is made at that moment; criu restores such files itself."""
+
+
+@dataclass(frozen=True, slots=True)
+class FileRecord:
+    """One regular file that the job has open or mapped."""
+
+    id: int
+    """Its id in files.img."""
+    path: str
+    """Absolute, in the job's mount namespace."""
+    flags: int
+    pos: int
+    size: int
+    mode: int
+    uid: int = 0
+    gid: int = 0
+    mtime_ns: int = 0
+    dev: int = 0
+    ino: int = 0
+    """With `dev`: which file it was at the stop; 0 when it was not looked at then."""
+    build_id: str = ""
+    digest: str = ""
+    """BLAKE3 of the first `size` bytes, or empty when the content is not known."""
+    sampled: bool = False
+    """The digest covers samples of the file only."""
+    mapped: bool = False
+    """Some process of the job has it mapped shared and writable."""
+    carried: str = ""
+    """Stream of the snapshot that has its bytes, or empty."""
+    settled: bool = False
+    """It is mapped, but the job had never stored to it or never ran again: its times show any change."""
+
+    @property
+    def writable(self) -> bool:
+        """Whether the job can change it through this record or a mapping."""
+        return self.mapped or self.flags & images.O_ACCMODE != os.O_RDONLY
+
+    @property
+    def append(self) -> bool:
+        return bool(self.flags & images.O_APPEND)
+
+    @property
+    def sequential(self) -> bool:
+        """Whether the job writes at its end."""
+        return self.writable and not self.mapped and (self.append or self.pos >= self.size)
+
+    @property
+    def times_tell(self) -> bool:
+        """Whether an unchanged mtime means unchanged bytes. Only the first store to a mapped page sets it
+        (mm/filemap.c, filemap_page_mkwrite)."""
+        return self.settled or not self.mapped
+
+    def to_json(self) -> dict[str, Any]:
+        # Older versions refuse a snapshot with a field that they don't know.
+        return {name: value for name, value in asdict(self).items() if value or name != "settled"}
+
+    @classmethod
+    def from_json(cls, data: dict[str, Any]) -> FileRecord:
+        return cls(**data)
+
+
+def records(folder: Path) -> list[FileRecord]:
+    """The regular files named in the images in `folder`. Deleted files are not among them: criu
+    carries those itself (ghost files)."""
+    deleted = images.remapped(folder)
+    found = []
+    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
+        if not entry.HasField("reg") or entry.id in deleted:
+            continue
+        reg = entry.reg
+        mode = reg.mode if reg.HasField("mode") else 0
+        if mode and not stat.S_ISREG(mode):
+            continue  # working directories are regular files to criu
+        if absolute(reg.name).startswith(KERNEL_S_OWN):
+            continue
+        build_id = b"".join(struct.pack("<I", word) for word in reg.build_id).hex()
+        found.append(
+            FileRecord(entry.id, absolute(reg.name), reg.flags, reg.pos, reg.size, mode, build_id=build_id)
+        )
+    return found
+
+
+def directories(folder: Path) -> list[str]:
+    """Directories that the job has open or works in, without deleted ones: criu makes those for a
+    moment."""
+    deleted = images.remapped(folder)
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    found = (e.reg for e in entries if e.HasField("reg") and e.id not in deleted)
+    paths = {absolute(reg.name) for reg in found if stat.S_ISDIR(reg.mode)}
+    return sorted(path for path in paths if not path.startswith(KERNEL_S_OWN))
+
+
+def absolute(name: str | bytes) -> str:
+    """The path of a file from its name in an image."""
+    path = os.fsdecode(name)  # protobuf gives bytes where a name is not UTF-8
+    return path if path.startswith("/") else "/" + path
+
+
+def under(root: Path, path: str) -> Path:
+    """A path of the job as we reach it."""
+    return root / path.lstrip("/")
+
+
+def is_volatile(path: str) -> bool:
+    """Whether it is below one of :data:`VOLATILE`."""
+    return any(path.startswith(f"{top}/") for top in VOLATILE)
+
+
+def by_path(found: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:
+    """The records of each file: it has one for each time it was opened."""
+    groups: dict[str, list[FileRecord]] = {}
+    for record in found:
+        groups.setdefault(record.path, []).append(record)
+    return groups
+
+
+def lead(group: Sequence[FileRecord]) -> FileRecord:
+    """The record that decides about a file which is open several times: one that writes anywhere,
+    before one that appends, before one that reads."""
+    return max(group, key=lambda r: 2 * (r.writable and not r.append) + r.writable)
+
+
+def leading(found: Iterable[FileRecord]) -> list[FileRecord]:
+    """The :func:`lead` of each file."""
+    return [lead(group) for group in by_path(found).values()]

@@ -1,0 +1,193 @@
+"""Carrying out what was decided about a job's files, and making criu's images fit.
+
+The job's user may rename things meanwhile, so every change goes through a descriptor. A new file gets its
+name last: a restore that is killed leaves no half file in the place of a whole one.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import stat
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.rules import Act, Decision
+from cw_snapshot.snapshot.files.survey import FilesDifferError, foreign, redirected, same_prefix
+from cw_snapshot.snapshot.kernel.trusted_paths import Held, hold, look
+
+PourFile = Callable[[FileRecord, int], None]
+"""Writes the bytes of a carried file from the snapshot to the descriptor of a new file."""
+_LONGEST_STEM = 200
+"""Bytes; leaves room for a suffix within NAME_MAX."""
+_Fill = Callable[[int], None]
+
+
+@dataclass(frozen=True, slots=True)
+class ImageEdit:
+    """A change to one regular file's entry in files.img."""
+
+    name: str | None = None
+    any_size: bool = False
+    """Let criu take the file at whatever size and mode it has."""
+    pos: int | None = None
+
+
+def apply(
+    decisions: Sequence[Decision], *, pour: PourFile, redirect_to: Path | None, tag: str, notes: list[str]
+) -> dict[int, ImageEdit]:
+    """Bring the files into the state that was decided.
+
+    :param tag: goes into the names of what is saved beside a file.
+    :param notes: gets a line for each thing done, at once: the next one may fail.
+    :returns: what must change in the images, by file id.
+    """
+    edits: dict[int, ImageEdit] = {}
+    done: set[str] = set()
+    for decision in decisions:
+        record = decision.record
+        if decision.act is Act.USE:
+            continue
+        moved = redirected(record, redirect_to) if decision.act is Act.REDIRECT and redirect_to else None
+        if record.path not in done:
+            done.add(record.path)
+            notes += _change(decision, moved or Path(record.path), pour, tag)
+        edits[record.id] = ImageEdit(name=str(moved)) if moved else ImageEdit(any_size=True)
+        if decision.act is Act.KEEP:
+            end = look(record.path).st_size if record.pos >= record.size else None
+            edits[record.id] = ImageEdit(any_size=True, pos=end)
+            where = f"at its old offset, {record.pos}" if end is None else f"at its new end, {end}"
+            notes.append(f"kept {record.path}; the job goes on {where}")
+    return edits
+
+
+def _change(decision: Decision, path: Path, pour: PourFile, tag: str) -> Iterator[str]:
+    """Do what a file needs, and say what that was."""
+    record = decision.record
+    fill = partial(pour if record.carried else partial(_copy_head, decision.source or record.path), record)
+    match decision.act:
+        case Act.CREATE:
+            _create_as_it_was(path, record, fill)
+            yield f"created {path}" + (
+                f" from the first part of {decision.source}" if decision.source else ""
+            )
+        case Act.CREATE_EMPTY | Act.KEEP if decision.creates:
+            with suppress(FileExistsError):  # another tree of the job shares it
+                _create(path, replace(record, mtime_ns=0), lambda _: None)
+            yield f"created {path}"
+        case Act.REWIND:
+            saved = _unused(path, f".cw-tail-{tag}")
+            with _regular(record.path, record, decision.inode) as file:
+                private = replace(record, mode=0o600, mtime_ns=0)
+                _create(saved, private, partial(_copy, file, record.size, file.stat.st_size))
+                os.truncate(file.path, record.size)
+            yield f"cut {path} back to {record.size} bytes, the tail is in {saved}"
+        case Act.REWRITE:
+            # A new file: a stranger that has the old one mapped must not see it change.
+            saved = _unused(path, f".cw-{tag}")
+            _create_as_it_was(path, record, fill, aside=saved.name)
+            yield f"rewrote {path}, its former content is in {saved}"
+        case Act.REDIRECT:
+            _create(path, record, fill)
+            yield f"redirected {record.path} to {path}"
+    if decision.unproven:
+        yield f"{record.path}: its first {record.size} bytes could not be fully compared with the snapshot"
+
+
+def _unused(beside: Path, suffix: str) -> Path:
+    """A name with a suffix, and a number when there is such a file: nothing saved is overwritten."""
+    path = beside.with_name(os.fsdecode(os.fsencode(beside.name)[:_LONGEST_STEM]) + suffix)
+    number, found = 1, path
+    while os.path.lexists(found):
+        number += 1
+        found = path.with_name(f"{path.name}.{number}")
+    return found
+
+
+@contextmanager
+def _regular(path: str, record: FileRecord, inode: int = 0) -> Iterator[Held]:
+    """Hold a file of the record's owner; with `inode`, the very one that was decided about."""
+    with hold(path) as file:
+        now = file.stat
+        if not stat.S_ISREG(now.st_mode) or foreign(record, now) or inode not in (0, now.st_ino):
+            raise FilesDifferError(count=1, evidence=[f"{path}: it was replaced during the restore"])
+        yield file
+
+
+def _copy_head(source: str, record: FileRecord, target: int) -> None:
+    with _regular(source, record) as file:
+        _copy(file, 0, record.size, target)
+
+
+def _copy(file: Held, start: int, end: int, target: int) -> None:
+    with file.path.open("rb", buffering=0) as source:
+        while start < end:
+            if not (count := os.sendfile(target, source.fileno(), start, end - start)):
+                raise OSError(errno.EIO, "it shrank while it was copied", os.readlink(file.path))
+            start += count
+
+
+def _create_as_it_was(path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
+    try:
+        _create(path, record, fill, aside)
+    except FileExistsError:
+        with _regular(str(path), record) as file:  # another tree of the job may have made it just now
+            if not record.append and (file.stat.st_size != record.size or not same_prefix(record, file)):
+                raise
+
+
+def _create(path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
+    """Make a file with the owner, mode and time of a record.
+
+    :param aside: the name for the file that is there now; without one, FileExistsError.
+    """
+    with hold(path.parent, make=0o755) as folder:
+        draft, final = folder.path / f".cw-new-{secrets.token_hex(8)}", folder.path / path.name
+        try:
+            fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            try:
+                fill(fd)
+                os.fchown(fd, record.uid, record.gid)
+                os.fchmod(fd, stat.S_IMODE(record.mode))
+                if record.mtime_ns:
+                    os.utime(fd, ns=(record.mtime_ns, record.mtime_ns))
+            finally:
+                os.close(fd)
+            if aside and not os.path.lexists(folder.path / aside):  # else another tree has saved it
+                with suppress(FileNotFoundError):
+                    final.rename(folder.path / aside)
+            # Neither link(2) nor RENAME_NOREPLACE works on every shared file system.
+            if os.path.lexists(final):
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
+            draft.rename(final)
+        except OSError as error:
+            raise OSError(error.errno, error.strerror or str(error), str(path)) from error
+        finally:
+            with suppress(OSError):
+                draft.unlink()
+
+
+def edit_images(folder: Path, edits: dict[int, ImageEdit]) -> None:
+    """Apply edits to files.img in `folder`."""
+    if not edits:
+        return
+    path = folder / "files.img"
+    entries = images.load(path, "fdinfo", "file_entry")
+    for entry in entries:
+        edit = edits.get(entry.id) if entry.HasField("reg") else None
+        if edit is None:
+            continue
+        if edit.name is not None:
+            entry.reg.name = edit.name
+        if edit.any_size:
+            entry.reg.ClearField("size")
+            entry.reg.ClearField("mode")
+        if edit.pos is not None:
+            entry.reg.pos = edit.pos
+    images.store(path, entries)

@@ -1,0 +1,248 @@
+"""What a restore does with each file of the job: pure decisions.
+
+A file must be what it was at the snapshot, or the restore is refused before a task exists, unless the user
+chose what to do. Three exceptions: a file opened for appending keeps its later lines, a missing file is made
+again where its bytes can be had, and a log may begin anew. No choice lets a job continue on a database or a
+half-written file that does not fit its memory, and a refusal recommends only what loses no byte.
+"""
+
+from __future__ import annotations
+
+import shlex
+import stat
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any
+
+from cw_snapshot.snapshot.files.kinds import Kind
+from cw_snapshot.snapshot.files.records import FileRecord, is_volatile
+
+_PERMISSIONS = 0o7777
+_KINDS = {
+    stat.S_IFDIR: "a directory",
+    stat.S_IFIFO: "a FIFO",
+    stat.S_IFSOCK: "a socket",
+    stat.S_IFBLK: "a block device",
+    stat.S_IFCHR: "a character device",
+}
+
+
+class FilePolicy(Enum):
+    """What to do with a writable file that is not what it was (`--files`)."""
+
+    REFUSE = "refuse"
+    REWIND = "rewind"
+    """Cut it back to the snapshot; what is cut off is saved beside it."""
+    KEEP = "keep"
+    """Leave it as it is now; a sequential writer goes on at its new end."""
+    REDIRECT = "redirect"
+    """Give the job a copy, as of the snapshot, in another folder."""
+
+
+class Act(Enum):
+    """What is done to a file and to its entry in the images."""
+
+    USE = "use"
+    APPEND = "append"
+    """Used as it is, whatever its size."""
+    CREATE = "create"
+    """Made anew from the bytes in the snapshot, or from the file that it was renamed to."""
+    CREATE_EMPTY = "create-empty"
+    REWIND = "rewind"
+    REWRITE = "rewrite"
+    """Replaced by a new file with the bytes in the snapshot; the present one gets another name."""
+    KEEP = "keep"
+    REDIRECT = "redirect"
+    REFUSE = "refuse"
+
+
+_DRAFTS = (Kind.DRAFT, Kind.IN_DRAFT_FOLDER)
+_OTHER_FOLDER = "the files that the job had closed in its folder may be gone too: restore another snapshot"
+_REWINDING = {
+    Act.REWIND: "cuts it back and saves the tail beside it",
+    Act.REWRITE: "puts the snapshot's copy there and saves this one beside it",
+    Act.KEEP: "continues this log at its end",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class FileNow:
+    """A file as it is found at restore."""
+
+    exists: bool
+    size: int = 0
+    mode: int = 0
+    mtime_ns: int = 0
+    build_id: str = ""
+    same_prefix: bool | None = None
+    """Whether the first bytes, as many as the snapshot knows of, are the same; None = unknown."""
+    sqlite: bool = False
+    renamed_to: str = ""
+    """Of a missing file: the path of its inode now, if that still begins as the snapshot knows it."""
+    folder_gone: bool = False
+    """Of a missing file: so is its folder, which was no temporary one."""
+    folder_newer: bool = False
+    """Its folder was made after the snapshot's file was last written, so it is another folder."""
+    obstacle: str = ""
+    """Why it must not, or can't, be opened."""
+    inode: int = 0
+
+    @property
+    def other_kind(self) -> str:
+        """What stands there instead of a regular file; else empty."""
+        if not self.exists or stat.S_ISREG(self.mode):
+            return ""
+        return _KINDS.get(stat.S_IFMT(self.mode), "something that is no file")
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """What happens to one file and why."""
+
+    record: FileRecord
+    act: Act
+    why: str = ""
+    unproven: bool = False
+    """The bytes before the snapshot's end could not be compared."""
+    source: str = ""
+    """The file whose first bytes it is made from, where the snapshot has none."""
+    inode: int = 0
+    """Of the file that was looked at; 0 where there was none."""
+
+    @property
+    def creates(self) -> bool:
+        """Whether root makes a file with the record's owner and mode."""
+        new = (Act.CREATE, Act.CREATE_EMPTY, Act.REWRITE, Act.REDIRECT)
+        return self.act in new or (self.act is Act.KEEP and not self.inode)
+
+    def to_json(self) -> dict[str, Any]:
+        record = self.record
+        made = {"uid": record.uid, "gid": record.gid, "mode": f"{record.mode & _PERMISSIONS:04o}"}
+        return {"path": record.path, "act": self.act.value, "why": self.why, **(made if self.creates else {})}
+
+
+def decide(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind = Kind.PLAIN) -> Decision:
+    """Decide about one file by its leading record."""
+    if now.obstacle or now.other_kind:
+        return Decision(record, Act.REFUSE, now.obstacle or f"it is {now.other_kind} now")
+    if kind is Kind.OWN_LOG:  # stays where `logs` looks for it, whatever the policy
+        return Decision(record, Act.APPEND) if now.exists else _begin_anew(record)
+    if record.writable and policy is FilePolicy.REDIRECT:
+        return _redirect(record, now, kind)
+    if not now.exists:
+        return _missing(record, now, policy, kind)
+    if record.writable and record.append and kind in (Kind.PLAIN, Kind.LOG):
+        why = "" if kind is Kind.LOG else _other_mode(record, now)
+        return Decision(record, Act.REFUSE if why else Act.APPEND, why)
+    if not (why := _difference(record, now)):
+        return Decision(record, Act.USE)
+    if not record.writable:
+        return Decision(record, Act.REFUSE, why)
+    return _changed(record, now, policy, kind, why)
+
+
+def _other_mode(record: FileRecord, now: FileNow) -> str:
+    """criu checks the mode of every file."""
+    if record.mode & _PERMISSIONS == now.mode & _PERMISSIONS:
+        return ""
+    return f"its mode is {now.mode & _PERMISSIONS:o}, it was {record.mode & _PERMISSIONS:o}"
+
+
+def _difference(record: FileRecord, now: FileNow) -> str:
+    """Why a file can't be taken for the one of the snapshot; empty when it can."""
+    if why := _other_mode(record, now):
+        return why
+    if now.size > record.size:
+        return f"it grew from {record.size} to {now.size} bytes"
+    if now.size < record.size:
+        return f"it shrank from {record.size} to {now.size} bytes"
+    if record.build_id:
+        # A library: times differ between nodes, the build-id does not.
+        if not now.build_id:
+            return f"no build-id can be read from it, and it had one ({record.build_id})"
+        return "" if now.build_id == record.build_id else f"it is another build ({now.build_id})"
+    if now.same_prefix or (now.mtime_ns == record.mtime_ns and record.times_tell):
+        return ""
+    if now.same_prefix is None:
+        return _unknown(record)
+    return "its content has changed"
+
+
+def _unknown(record: FileRecord) -> str:
+    if not record.sampled:
+        return "it was replaced or written to since, and its content at the snapshot is not known"
+    seconds = f"{record.mtime_ns // 10**9}.{record.mtime_ns % 10**9:09}"
+    return (
+        "it has other times, and only samples of its content are known, which agree; "
+        f"if it is the same, set its time back: touch -d @{seconds} {shlex.quote(record.path)}"
+    )
+
+
+def _begin_anew(record: FileRecord) -> Decision:
+    return Decision(record, Act.CREATE_EMPTY if record.append else Act.KEEP, "it is gone")
+
+
+def _missing(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind) -> Decision:
+    if kind is Kind.LOG and (now.renamed_to or now.folder_gone or not record.carried):
+        if policy is FilePolicy.REFUSE and (now.folder_gone or not record.append):
+            return Decision(record, Act.REFUSE, "it does not exist; `--files rewind` begins this log anew")
+        return _begin_anew(record)
+    if now.folder_gone:
+        return Decision(record, Act.REFUSE, "it does not exist, and neither does its folder")
+    other_folder = now.folder_newer and not (kind is Kind.LOG or record.append or is_volatile(record.path))
+    if kind is Kind.IN_DRAFT_FOLDER or (other_folder and policy is not FilePolicy.KEEP):
+        return Decision(record, Act.REFUSE, f"it does not exist; {_OTHER_FOLDER}")
+    if record.carried:
+        return Decision(record, Act.CREATE, "it is gone")
+    if now.renamed_to and kind in (Kind.PLAIN, Kind.DRAFT):
+        why = f"it was renamed to {now.renamed_to}, which stays as it is"
+        return Decision(record, Act.CREATE, why, source=now.renamed_to)
+    if policy is FilePolicy.KEEP and kind is Kind.PLAIN and record.writable and not record.mapped:
+        return _begin_anew(record)
+    return Decision(record, Act.REFUSE, "it does not exist")
+
+
+def _changed(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind, why: str) -> Decision:
+    if policy is FilePolicy.KEEP and kind not in (Kind.DATABASE, *_DRAFTS):
+        return Decision(record, Act.KEEP, why)
+    if kind in (Kind.DATABASE, Kind.IDLE_SQLITE):
+        why += "; it belongs to a database, which no longer fits the job's memory: start the job anew"
+        return Decision(record, Act.REFUSE, f"{why}, and take it with --stop next time")
+    rewound = _rewind(record, now, kind, why)
+    if policy is FilePolicy.REFUSE and rewound.act is not Act.REFUSE:
+        return Decision(record, Act.REFUSE, f"{why}; `--files rewind` {_REWINDING[rewound.act]}")
+    return rewound
+
+
+def _rewind(record: FileRecord, now: FileNow, kind: Kind, why: str) -> Decision:
+    if kind is Kind.IN_DRAFT_FOLDER and (now.folder_newer or now.inode != record.ino or not now.same_prefix):
+        return Decision(record, Act.REFUSE, f"{why}; {_OTHER_FOLDER}")
+    sure = now.same_prefix or not (record.carried or kind in _DRAFTS)
+    # Cutting a mapped file would reach into the mappings of strangers.
+    if _only_grew(record, now) and sure and not (record.carried and record.mapped):
+        return Decision(record, Act.REWIND, why, unproven=now.same_prefix is None)
+    if kind is Kind.LOG:  # rotated
+        return Decision(record, Act.KEEP, why)
+    if now.folder_newer and not record.path.startswith("/dev/shm/"):
+        return Decision(record, Act.REFUSE, f"{why}; {_OTHER_FOLDER}")
+    if record.carried:
+        return Decision(record, Act.REWRITE, why)
+    return Decision(record, Act.REFUSE, f"{why}; the snapshot has no copy of what was overwritten")
+
+
+def _only_grew(record: FileRecord, now: FileNow) -> bool:
+    """Whether the file still begins with its bytes of the snapshot, or nothing suggests otherwise."""
+    if not now.exists or now.size < record.size:
+        return False
+    if now.same_prefix is None:
+        return record.sequential or now.mtime_ns == record.mtime_ns
+    return now.same_prefix
+
+
+def _redirect(record: FileRecord, now: FileNow, kind: Kind) -> Decision:
+    if kind is Kind.DATABASE and now.exists and (why := _difference(record, now)):
+        return _changed(record, now, FilePolicy.REFUSE, kind, why)  # the job opens its other files by name
+    if record.carried or _only_grew(record, now):
+        return Decision(record, Act.REDIRECT, unproven=now.same_prefix is None and not record.carried)
+    why = "its content as of the snapshot no longer exists, so it can't be copied"
+    return Decision(record, Act.REFUSE, why)

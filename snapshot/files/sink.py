@@ -1,0 +1,64 @@
+"""Writing to files."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from cw_snapshot.snapshot.kernel.vm_io import MOST_PARTS, Buffer, Piece
+
+
+class FileSink:
+    """A file that takes the bytes of a stream, in any order (a PageSink).
+
+    :param target: the path of a new file, or the descriptor of an empty one, which stays the caller's.
+    """
+
+    def __init__(self, target: Path | int, size: int) -> None:
+        self._size = size
+        new = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        self._fd = os.dup(target) if isinstance(target, int) else os.open(target, new, 0o600)
+        os.ftruncate(self._fd, size)
+
+    def write(self, pieces: Sequence[Piece]) -> None:
+        start, data = pieces[-1]
+        if start + len(data) > self._size:  # the last page of a file is filled up with zeros
+            pieces = [*pieces[:-1], (start, memoryview(data)[: self._size - start])]
+        write_pieces(self._fd, pieces)
+
+    def zero(self, start: int, nbytes: int) -> None:
+        """A new file is zero where nothing was written."""
+
+    def close(self) -> None:
+        os.close(self._fd)
+
+
+def write_pieces(descriptor: int, pieces: Sequence[Piece]) -> None:
+    """Write pieces, which ascend, at their offsets: in as few calls as that takes, for two threads that write
+    to one file wait for each other at each."""
+    begin = end = 0
+    parts: list[Buffer] = []
+    for offset, data in pieces:
+        if parts and offset != end:
+            write_parts(descriptor, begin, parts)
+            parts = []
+        if not parts:
+            begin = end = offset
+        parts.append(data)
+        end += len(data)
+    write_parts(descriptor, begin, parts)
+
+
+def write_parts(descriptor: int, offset: int, parts: Sequence[Buffer]) -> None:
+    """Write `parts`, one behind the other, from `offset` on."""
+    left = [memoryview(part) for part in parts]
+    first = 0
+    while first < len(left):
+        done = os.pwritev(descriptor, left[first : first + MOST_PARTS], offset)
+        offset += done
+        while first < len(left) and done >= len(left[first]):
+            done -= len(left[first])
+            first += 1
+        if done:
+            left[first] = left[first][done:]

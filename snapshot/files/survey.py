@@ -1,0 +1,163 @@
+"""Looking at a job's files before a restore, and deciding about each. Nothing is changed."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.build_ids import build_id
+from cw_snapshot.snapshot.files.carried import on_tmpfs
+from cw_snapshot.snapshot.files.evidence import digest, present_name
+from cw_snapshot.snapshot.files.kinds import SQLITE_MAGIC, Kind, kind_of
+from cw_snapshot.snapshot.files.place_evidence import born
+from cw_snapshot.snapshot.files.records import FileRecord, by_path, is_volatile, lead, under
+from cw_snapshot.snapshot.files.rules import Act, Decision, FileNow, FilePolicy, decide
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, Held, hold, look
+
+
+class FilesDifferError(CwError):
+    """{count} file(s) of the job are not what they were at the snapshot; nothing was started.
+
+    Fix: do what each line says, or put the file back as it was. A program, a library or a file opened for
+    reading must be the same. docs/files.md explains the choices for files that the job writes.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+def observe(record: FileRecord, root: Path = ROOT) -> FileNow:
+    """A file of the job as it is found now.
+
+    :param root: the job's file system root as we reach it.
+    """
+    now = _observe(record, root)
+    if record.sequential and (made := born(under(root, record.path).parent)):
+        return replace(now, folder_newer=made > record.mtime_ns / 1e9)
+    return now
+
+
+def _observe(record: FileRecord, root: Path) -> FileNow:
+    try:
+        with hold(record.path, root) as file:
+            return replace(_found(record, file), inode=file.stat.st_ino)
+    except FileNotFoundError:
+        return FileNow(False, renamed_to=_renamed_to(record, root), folder_gone=_folder_gone(record.path))
+    except OSError as error:
+        return FileNow(False, obstacle=f"it can't be opened: {error.strerror}")
+
+
+def _found(record: FileRecord, file: Held) -> FileNow:
+    now = file.stat
+    if not stat.S_ISREG(now.st_mode):
+        return FileNow(True, mode=now.st_mode)
+    if why := foreign(record, now):
+        return FileNow(True, obstacle=why)
+    sqlite = False
+    if record.writable:
+        with suppress(OSError), file.path.open("rb") as content:
+            sqlite = content.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
+    built = build_id(file.path) if record.build_id else ""
+    return FileNow(True, now.st_size, now.st_mode, now.st_mtime_ns, built, same_prefix(record, file), sqlite)
+
+
+def foreign(record: FileRecord, now: os.stat_result) -> str:
+    """Why root must not give the job this file in the place of a record's; else empty."""
+    if not record.ino or (not record.writable and now.st_mode & stat.S_IROTH):
+        return ""  # nothing to compare with, or nothing to gain
+    fresh_log = record.sequential and (now.st_uid, now.st_size, now.st_nlink) == (0, 0, 1)  # by logrotate
+    if now.st_uid != record.uid and not fresh_log:
+        return f"it belongs to uid {now.st_uid}, and belonged to uid {record.uid}"
+    if record.writable and now.st_ino != record.ino and now.st_nlink > 1:
+        return f"it is a hard link to another file now (inode {now.st_ino}, was {record.ino})"
+    return ""
+
+
+def same_prefix(record: FileRecord, file: Held) -> bool | None:
+    """Whether a regular file begins with the bytes of a record; None where that is unknown."""
+    now = file.stat
+    if not record.digest or now.st_size < record.size:
+        return None
+    if (
+        record.sampled
+        and record.times_tell
+        and (now.st_mtime_ns, now.st_size) == (record.mtime_ns, record.size)
+    ):
+        return True
+    if digest(file.path, record.size, sampled=record.sampled) != record.digest:
+        return False
+    return None if record.sampled else True  # samples prove a difference, not that there is none
+
+
+def _renamed_to(record: FileRecord, root: Path) -> str:
+    if record.writable and record.digest and (name := present_name(record, root)):
+        with suppress(OSError), hold(name, root) as file:
+            own = stat.S_ISREG(file.stat.st_mode) and not foreign(record, file.stat)
+            if own and same_prefix(record, file):  # inode numbers are reused
+                return name
+    return ""
+
+
+def _folder_gone(path: str) -> bool:
+    nearest = next(folder for folder in Path(path).parents if folder.exists())
+    return nearest != Path(path).parent and not is_volatile(path) and not on_tmpfs(nearest)
+
+
+def outputs_of(stdio: Mapping[str, str]) -> set[str]:
+    """Where stdout and stderr go, of the link texts of descriptors 0, 1 and 2."""
+    return {target for fd, target in stdio.items() if fd != "0"}
+
+
+def decide_all(
+    records: Sequence[FileRecord],
+    policy: FilePolicy,
+    *,
+    redirect_to: Path | None = None,
+    own_log: str = "",
+    outputs: Collection[str] = (),
+) -> list[Decision]:
+    """Decide about every file. All records of a file share its fate; the leading one comes first.
+
+    :param redirect_to: folder of the copies that the job gets with FilePolicy.REDIRECT.
+    :param own_log: path of the log that `run` gave the job.
+    :param outputs: where the root's stdout and stderr go.
+    """
+    groups, decisions = by_path(records), list[Decision]()
+    for group in groups.values():
+        first = lead(group)
+        now = observe(first)
+        kind = kind_of(first, paths=groups, outputs=outputs, sqlite=now.sqlite)
+        decision = decide(
+            first, now, policy, Kind.OWN_LOG if first.path == own_log and first.append else kind
+        )
+        decision = replace(decision, inode=now.inode)
+        if decision.act is Act.REDIRECT and redirect_to and (why := _taken(redirected(first, redirect_to))):
+            decision = Decision(first, Act.REFUSE, f"{why}; name another DIR")
+        decisions += [decision, *(replace(decision, record=r) for r in group if r is not first)]
+    return decisions
+
+
+def _taken(target: Path) -> str:
+    """Why no file can be made there; else empty."""
+    try:
+        look(target)
+    except FileNotFoundError:
+        return ""
+    except OSError as error:
+        return f"{target} can't be made: {error.strerror}"
+    return f"{target} exists already"
+
+
+def redirected(record: FileRecord, folder: Path) -> Path:
+    """Where the copy of a file goes. A name can be put into the images only as UTF-8."""
+    return folder / os.fsencode(record.path.lstrip("/")).decode(errors="backslashreplace")
+
+
+def refuse_if_needed(decisions: Sequence[Decision]) -> None:
+    """Raise :class:`FilesDifferError` with one line for every file that stands in the way."""
+    if lines := sorted({f"{d.record.path}: {d.why}" for d in decisions if d.act is Act.REFUSE}):
+        raise FilesDifferError(count=len(lines), evidence=lines)

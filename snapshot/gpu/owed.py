@@ -1,0 +1,50 @@
+"""How much GPU memory processes will want that stand still after a take, for whoever brings them back.
+
+A restore that runs out of GPU memory is final: the driver tries no second time.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.snapshot.kernel import procfs
+
+FOLDER = Path("/run/cw-snapshot/gpu")
+"""Gone with the processes, when the machine is restarted."""
+
+
+def _name(pid: int) -> str:
+    return f"{pid}.{procfs.read_stat(pid).starttime}"
+
+
+def keep(pids: Iterable[int], wanted: Mapping[str, int]) -> None:
+    """Note what these processes want together: bytes by GPU."""
+    FOLDER.parent.mkdir(mode=0o755, exist_ok=True)
+    FOLDER.mkdir(mode=0o700, exist_ok=True)
+    for old in FOLDER.iterdir():
+        with suppress(procfs.ProcessGoneError):
+            if _name(int(old.name.partition(".")[0])) == old.name:
+                continue
+        old.unlink(missing_ok=True)
+    for pid in pids:
+        with suppress(procfs.ProcessGoneError):
+            (FOLDER / _name(pid)).write_text(json.dumps(dict(wanted)))
+
+
+def wanted_by(pids: Iterable[int]) -> dict[str, int]:
+    """What was noted of these processes, of which all are of one tree."""
+    found: dict[str, int] = {}
+    for pid in pids:
+        with suppress(procfs.ProcessGoneError, FileNotFoundError):
+            found |= json.loads((FOLDER / _name(pid)).read_text())
+    return found
+
+
+def forget(pids: Iterable[int]) -> None:
+    """They have it back."""
+    for pid in pids:
+        with suppress(procfs.ProcessGoneError):
+            (FOLDER / _name(pid)).unlink(missing_ok=True)

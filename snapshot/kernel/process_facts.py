@@ -1,0 +1,54 @@
+"""What preflight reads of each process, once, for all its rules."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.procfs import Descriptor, Mapping, ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import Member, Tree
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessFacts:
+    """What preflight looks at, of one process."""
+
+    member: Member
+    comm: str
+    status: dict[str, str]
+    descriptors: list[Descriptor]
+    mappings: list[Mapping]
+    own_ipc: bool
+    """It lives in another ipc namespace than we do."""
+
+    @property
+    def who(self) -> str:
+        """The process, as evidence names it."""
+        return f"pid {self.member.pid} ({self.comm})"
+
+    @property
+    def files(self) -> list[str]:
+        """Paths of all that is open or mapped."""
+        return [d.target for d in self.descriptors] + [m.name for m in self.mappings]
+
+
+def gather(tree: Tree) -> list[ProcessFacts]:
+    """Read the facts of every living process of a tree. One that ends meanwhile is left out."""
+    facts = []
+    our_ipc = procfs.namespace(os.getpid(), "ipc")
+    for member in tree.living:
+        try:
+            facts.append(
+                ProcessFacts(
+                    member,
+                    procfs.read_stat(member.pid).comm,
+                    procfs.status(member.pid),
+                    procfs.descriptors(member.pid),
+                    procfs.mappings(member.pid),
+                    procfs.namespace(member.pid, "ipc") != our_ipc,
+                )
+            )
+        except (ProcessGoneError, PermissionError):
+            continue
+    return facts

@@ -1,0 +1,142 @@
+"""Whether what a snapshot says about its tree has the form that `describe.metadata` gives it.
+
+Whoever can write to a repository without encryption can write anything there. It is looked at once, where the
+manifest is read, so that nobody later has to doubt a name, a type or a sign.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import MISSING, dataclass, fields
+from typing import Any
+
+from cw_snapshot.snapshot.describe import SCHEMA
+from cw_snapshot.snapshot.files.place_evidence import Need
+from cw_snapshot.snapshot.files.records import FileRecord
+
+_LARGEST = (1 << 63) - 1
+_NANOSECONDS = 10**9
+
+
+def _number(found: object) -> bool:
+    return type(found) is int and 0 <= found <= _LARGEST
+
+
+def _id(found: object) -> bool:
+    return type(found) is int and 0 <= found < (1 << 32) - 1
+
+
+def _integer(found: object) -> bool:
+    """criu writes some negative numbers as large ones."""
+    return type(found) is int and -_LARGEST <= found <= 2 * _LARGEST + 1
+
+
+def _time(found: object) -> bool:
+    """In nanoseconds. A tmpfs keeps every 64-bit number of seconds, also of those before 1970."""
+    return type(found) is int and abs(found) <= (_LARGEST + 1) * _NANOSECONDS
+
+
+def _text(found: object) -> bool:
+    return isinstance(found, str) and "\0" not in found
+
+
+def _path(found: object) -> bool:
+    """Such a place is made where it is missing: nothing may lead out of the folder that it names."""
+    return isinstance(found, str) and _text(found) and found[:1] == "/" and os.path.normpath(found) == found
+
+
+def _flag(found: object) -> bool:
+    return isinstance(found, bool)
+
+
+def _version(found: object) -> bool:
+    return isinstance(found, str) and re.fullmatch(r"\d{1,9}(\.\d{1,9})*", found, re.ASCII) is not None
+
+
+Leaf = Callable[[object], bool]
+Shape = Leaf | list["Shape"] | dict[str, "Shape"]
+"""What a value is: by a test, a list of such values, or an object with these names. A name that ends with `?`
+may be missing, and `*` stands for any."""
+
+_LEAVES: dict[str, Leaf] = {"int": _integer, "str": _text, "bool": _flag}
+_FILE: dict[str, Shape] = {
+    f.name + "?" * (f.default is not MISSING): _LEAVES[str(f.type)] for f in fields(FileRecord)
+}
+_PLACE: dict[str, Shape] = {
+    "path": _path,
+    "need": lambda found: found in list(Need),
+    "made": _flag,
+    **dict.fromkeys(("mode?", "uid?", "gid?", "entries?"), _id),
+}
+_FILE |= {"path": _path, "size": _number, "mtime_ns": _time, "uid?": _id, "gid?": _id, "mode": _id}
+
+_TREE: Shape = {
+    "schema": lambda found: found == SCHEMA,
+    "platform": {"machine": _text, "kernel": _text, "criu": _version, "instructions": [_text], "*": _text},
+    "root": _number,
+    "uids?": [_id],
+    "began?": _number,
+    "shell_job": _flag,
+    "stopped_before": [_number],
+    "processes": [
+        {
+            "pid": _number,
+            "comm?": _text,
+            "cmdline?": [_text],
+            "environment?": [_text],
+            "*": lambda found: _integer(found) or _flag(found),
+        }
+    ],
+    "files": [_FILE],
+    "directories": [_path],
+    "places?": [_PLACE],
+    "sockets": [{"kind": _text, "state": _text, "local": _text, "remote": _text}],
+    "stdio": dict.fromkeys(("0?", "1?", "2?"), _text),
+    "gpu?": {
+        "processes": [{"pid": _number, "thread": _number}],
+        "gpus": [{"uuid": _text, "name": _text, "total": _number}],
+        "bytes": {"*": _number},
+    },
+    "*": lambda _: True,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """Why this version can't use a tree's metadata."""
+
+    what: str
+    unknown: bool = False
+    """It has a name that this version does not know; a newer one may."""
+
+
+def fault_in(metadata: Mapping[str, Any]) -> Fault | None:
+    """What is wrong with a tree's metadata, if anything is. Its schema must be known already."""
+    if fault := _fault(dict(metadata), _TREE, "its tree"):
+        return fault
+    if not metadata["processes"]:
+        return Fault("its tree has no processes")
+    return None
+
+
+def _fault(found: object, shape: Shape, where: str) -> Fault | None:
+    if isinstance(shape, list):
+        if not isinstance(found, list):
+            return Fault(f"{where} is no list")
+        faults = (_fault(value, shape[0], f"{where}[{at}]") for at, value in enumerate(found))
+        return next(filter(None, faults), None)
+    if not isinstance(shape, dict):
+        return None if shape(found) else Fault(f"{where} can't be {str(found)[:40]!r}")
+    if not isinstance(found, dict):
+        return Fault(f"{where} is no object")
+    if missing := [name for name in shape if name[-1] not in "?*" and name not in found]:
+        return Fault(f"{where} has no {missing[0]}")
+    for name, value in found.items():
+        known = shape.get(name) or shape.get(f"{name}?") or shape.get("*")
+        if known is None:
+            return Fault(f"{where}.{name[:40]}", unknown=True)
+        if fault := _fault(value, known, f"{where}.{name}"):
+            return fault
+    return None

@@ -1,0 +1,66 @@
+"""Multipath TCP sockets that criu can't take as TCP. criu_cow_c/mptcp.h says which ones it can, and why."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel.procfs import Descriptor
+
+_LIBC = ctypes.CDLL(None)
+_PIDFD_GETFD = 438
+_MPTCP = 262
+_TCP_CLOSE = 7
+
+
+def findings(who: str, pid: int, descriptors: Sequence[Descriptor]) -> Iterator[Finding]:
+    """Refusals about the sockets of one process; those that it closes meanwhile are left out."""
+    for descriptor in descriptors:
+        if descriptor.target.startswith("socket:[") and (why := _obstacle(pid, descriptor.fd)):
+            yield Finding(
+                "mptcp",
+                Severity.REFUSAL,
+                why,
+                f"{who} fd {descriptor.fd}",
+                "have the program use plain TCP: start a Go program with GODEBUG=multipathtcp=0, others "
+                "after `sysctl net.mptcp.enabled=0`",
+            )
+
+
+def _obstacle(pid: int, fd: int) -> str:
+    with ExitStack() as opened:
+        try:
+            # Accepted sockets inherit this name even when they are TCP: only the socket itself can tell.
+            if not os.getxattr(f"/proc/{pid}/fd/{fd}", "system.sockprotoname").startswith(b"MPTCP"):
+                return ""
+            process = os.pidfd_open(pid)
+        except OSError:
+            return ""
+        opened.callback(os.close, process)
+        if (copy := _LIBC.syscall(_PIDFD_GETFD, process, fd, 0)) < 0:
+            return ""
+        opened.callback(os.close, copy)
+        return _obstacle_in(copy)
+
+
+def _obstacle_in(fd: int) -> str:
+    if _option(fd, socket.SOL_SOCKET, socket.SO_PROTOCOL) != _MPTCP:
+        return ""
+    listens = _option(fd, socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+    if not listens and _option(fd, socket.SOL_TCP, socket.TCP_INFO, size=1) != _TCP_CLOSE:
+        return "criu can't dump a Multipath TCP connection"
+    ipv6 = _option(fd, socket.SOL_SOCKET, socket.SO_DOMAIN) == socket.AF_INET6
+    if ipv6 and _option(fd, socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) is None:
+        return "this kernel does not report whether a Multipath TCP socket is for IPv6 only"
+    return ""
+
+
+def _option(fd: int, level: int, name: int, size: int = 4) -> int | None:
+    """Not through a socket object: making one can set O_NONBLOCK, which the job's descriptor shares."""
+    value = ctypes.c_int()
+    failed = _LIBC.getsockopt(fd, level, name, ctypes.byref(value), ctypes.byref(ctypes.c_uint(size)))
+    return None if failed else value.value

@@ -1,0 +1,195 @@
+"""What of a job's use of GPUs stands in the way of a take.
+
+Sources: NVIDIA/cuda-checkpoint's README and issues, and users' measurements with drivers 580 and 595; we have
+not seen a real driver ourselves (docs/gpu.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.snapshot import describe
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.gpu.backend import Needs
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.gpu.environment import breaks_a_restore
+from cw_snapshot.snapshot.gpu.inventory import Gpu
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.preflight.rules import GPU_CODE, ProcessFacts
+
+_NCCL_THREADS = ("pt_nccl", "NCCL")
+_UVM = "/dev/nvidia-uvm"
+_IPC = "/dev/shm/cuda.shm."
+"""libcuda makes such a file for events and memory of several processes; NCCL's have one too."""
+_HEARTBEAT = "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"
+_HEARTBEAT_SECONDS = 480
+"""If it is unset (torch/csrc/distributed/c10d/ProcessGroupNCCL.cpp)."""
+_START = "start the job with `cw-snapshot run --gpu`, or with the variables that docs/gpu.md names"
+_COPY_BYTES_PER_SECOND = 1e9
+"""The slowest that users report."""
+
+
+def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
+    return Finding(code, Severity.REFUSAL, what, evidence, fix)
+
+
+def findings(facts: Sequence[ProcessFacts], gpus: Sequence[Gpu]) -> list[Finding]:
+    """What is known to fail, of processes that use GPUs."""
+    pids = CudaBackend.find(facts)
+    using = [one for one in facts if one.member.pid in pids]
+    copied = sum(gpu.used for gpu in gpus)
+    found = [finding for one in using for finding in _about_process(one, copied)]
+    found += [
+        _refuse(
+            "gpu-mig", "the driver can't checkpoint processes on a divided GPU (MIG)", gpu.uuid, "disable MIG"
+        )
+        for gpu in gpus
+        if gpu.mig
+    ]
+    if using and (server := mps_server(pids)):
+        found.append(
+            _refuse(
+                "gpu-mps",
+                "MPS runs here, and the driver can't checkpoint its clients",
+                f"pid {server} (nvidia-cuda-mps)",
+                "end it (`echo quit | nvidia-cuda-mps-control`) and start the job anew; `--force` if the job "
+                "is no client",
+            )
+        )
+    found += _about_memory(pids, copied)
+    found.append(
+        Finding(
+            GPU_CODE + "-untested",
+            Severity.WARNING,
+            "GPU support was tested with a stand-in for the driver only; the job may be lost",
+            fix="keep an earlier snapshot or a checkpoint of the job's own",
+        )
+    )
+    return found
+
+
+def about_driver() -> Iterator[Finding]:
+    """Whether it can do it at all."""
+    why, fix = CudaBackend.lacking(Needs.CHECKPOINTS)
+    if why:
+        yield _refuse("gpu-driver", "the driver can't checkpoint processes", why, fix)
+
+
+def bystanders(facts: Sequence[ProcessFacts], pids: Collection[int]) -> list[Finding]:
+    """What the driver will not close, for it does not know these processes.
+
+    :param pids: of those that have a GPU open and are no CUDA processes.
+    """
+    using = CudaBackend.find(facts)
+    found = []
+    for one in facts:
+        if one.member.pid not in pids:
+            continue
+        parent = procfs.read_stat(one.member.pid).ppid
+        forked = parent in using and parent not in pids
+        found.append(
+            _refuse(
+                "gpu-inherited",
+                "a process has a GPU's device files open and does not use CUDA; criu can't dump them",
+                f"pid {one.member.pid} ({one.comm})" + (f", a child of pid {parent}" if forked else ""),
+                "data loaders: `multiprocessing_context='forkserver'` or `num_workers=0`; end what only "
+                "watches the GPUs",
+            )
+        )
+    return found
+
+
+def _about_process(one: ProcessFacts, copied: int) -> Iterator[Finding]:
+    who = f"pid {one.member.pid} ({one.comm})"
+    names = set()
+    with suppress(procfs.ProcessGoneError):
+        names = {procfs.read_stat(tid).comm for tid in procfs.thread_ids(one.member.pid)}
+    shared = [m.name for m in one.mappings if m.name.startswith("/dev/shm/nccl-")]
+    if evidence := [name for name in names if name.startswith(_NCCL_THREADS)] + shared:
+        yield _refuse(
+            "nccl",
+            "the job has an NCCL communicator, which no driver can checkpoint",
+            f"{who} {evidence[0]}",
+            "use the gloo backend, or take while no process group exists; docs/internals/nccl.md has what is "
+            "planned",
+        )
+    environment = _environment(one.member.pid)
+    if any(name.startswith("pt_nccl") for name in names):
+        yield from _about_watchdog(environment, who, copied)
+    if any("/libnccl.so" in m.name for m in one.mappings) and (wrong := breaks_a_restore(environment)):
+        yield Finding(
+            "nccl-environment",
+            Severity.WARNING,
+            "if the process uses NCCL after a restore, that may wait for ever or mix up its data",
+            f"{who} {', '.join(wrong)}",
+            _START,
+        )
+    if ipc := [name for name in one.files if name.startswith(_IPC)]:
+        yield _refuse(
+            "cuda-ipc",
+            "the process shares GPU memory or events with others, which the driver can't checkpoint",
+            f"{who} {ipc[0]}",
+            "hand no CUDA tensors to other processes",
+        )
+    # The usual CUDA process has one at most.
+    if sum(m.name == _UVM for m in one.mappings) > 1:
+        yield _refuse(
+            "managed-memory",
+            "the job seems to use managed memory, which the driver can't checkpoint",
+            f"{who} maps {_UVM} more than once",
+            "allocate with cudaMalloc; optimizers named paged use managed memory",
+        )
+
+
+def _environment(pid: int) -> dict[str, str]:
+    """With which a process was started."""
+    words = describe.words(procfs.PROC / str(pid) / "environ")
+    return dict(word.split("=", 1) for word in words if "=" in word)
+
+
+def _about_watchdog(environment: Mapping[str, str], who: str, copied: int) -> Iterator[Finding]:
+    """torch ends a process whose watchdog makes no progress, and in a take none of its threads does."""
+    told = environment.get(_HEARTBEAT, "")
+    limit = int(told) if told.isdigit() else _HEARTBEAT_SECONDS
+    pause = 2 * copied / _COPY_BYTES_PER_SECOND
+    if environment.get("TORCH_NCCL_ENABLE_MONITORING") != "0" and pause > limit:
+        yield Finding(
+            "gpu-watchdog",
+            Severity.WARNING,
+            f"torch may end the process after the pause, which can last {pause:.0f} s",
+            f"{who} {_HEARTBEAT} is {limit}",
+            _START,
+        )
+
+
+def mps_server(clients: Sequence[int], processes: Path = procfs.PROC) -> int | None:
+    """Pid of a server of MPS, or of what starts one. Which processes are its clients can't be seen.
+
+    :param clients: pids of the job. Anybody can take the name, so only root and the job's users count.
+    """
+
+    def user(process: Path) -> bytes | None:
+        with suppress(OSError, IndexError):
+            return (process / "status").read_bytes().partition(b"\nUid:")[2].split()[0]
+        return None
+
+    users = {b"0", *(user(processes / str(pid)) for pid in clients)} - {None}
+    for path in processes.glob("[0-9]*/comm"):
+        with suppress(OSError):
+            if path.read_bytes().startswith(b"nvidia-cuda-mps") and user(path.parent) in users:
+                return int(path.parent.name)
+    return None
+
+
+def _about_memory(pids: Sequence[int], needed: int) -> Iterator[Finding]:
+    """The driver copies all GPU memory into the processes themselves."""
+    left = min([procfs.meminfo()["MemAvailable"], *(group.headroom for group in cgroups.memory_of(pids))])
+    if pids and needed > left:
+        yield _refuse(
+            "gpu-host-memory",
+            "the job's GPU memory does not fit into the host memory that is left",
+            f"up to {needed >> 20} MiB are on GPUs, {left >> 20} MiB are left",
+            "raise the job's memory limit, or end what else uses memory",
+        )

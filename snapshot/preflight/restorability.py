@@ -1,0 +1,167 @@
+"""What would stand in the way of a snapshot's restore, found by its own take.
+
+The restore's rules are applied to the records of the stop twice: on this machine as it is, and as if
+/tmp, /run and /dev/shm were empty. What the job has written since does not count, nor do its own ports and
+sockets.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import stat
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from cw_snapshot.snapshot import describe, platform_facts
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.files import evidence as file_evidence
+from cw_snapshot.snapshot.files import place_evidence, place_restore
+from cw_snapshot.snapshot.files.carried import tmpfs_devices
+from cw_snapshot.snapshot.files.kinds import Kind, kind_of
+from cw_snapshot.snapshot.files.place_evidence import Need, Place
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, is_volatile, leading
+from cw_snapshot.snapshot.files.rules import Act, FileNow, FilePolicy, decide
+from cw_snapshot.snapshot.files.survey import observe, outputs_of
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.tree import Tree, root_folder
+
+NOT_RESTORABLE = "not-restorable"
+"""Code of the findings for which `take --stop` leaves the job alive."""
+
+_WARNINGS = {
+    NOT_RESTORABLE: (
+        "a restore of this snapshot would be refused, even on this machine",
+        "put the file back as it was, or take again when nothing else changes it",
+    ),
+    "volatile-files": (
+        "the snapshot lacks files in /tmp, /run or /dev/shm, which no other node has and a reboot removes",
+        "if the job needs them, keep them on a shared file system or copy them before a restore",
+    ),
+    "database": (
+        "the job has a database open: a restore is refused once the database has changed",
+        "take it with --stop",
+    ),
+    "written-in-place": (
+        "the job can overwrite a file that is too large to carry: once it has, no restore can rewind it",
+        "take it with --stop",
+    ),
+    "large-output": (
+        "the job is writing a file that is too large to carry: a restore needs it at this path",
+        "if the job will move or replace it, take again afterwards",
+    ),
+    "half-written": (
+        "the job is in the middle of a save that the snapshot can't carry: a restore may be refused once the "
+        "job has finished it",
+        "take again when the job has finished writing",
+    ),
+}
+
+
+def findings(
+    files: Sequence[FileRecord],
+    places: Sequence[Place],
+    root: Path,
+    outputs: Collection[str],
+    *,
+    goes_on: bool,
+) -> list[Finding]:
+    """Warnings about a snapshot's files and folders.
+
+    :param root: the job's file system root as we reach it.
+    :param outputs: where the root's stdout and stderr go.
+    :param goes_on: the job runs on after the take.
+    """
+    paths = {record.path for record in files}
+    found = [each for r in leading(files) for each in _about_file(r, root, paths, outputs, goes_on)]
+    found += [
+        ("volatile-files", f"{place.entries} file(s) in {place.path}")
+        for place in places
+        if place.volatile and (place.entries or place_restore.decide(place, None)[0] is Act.REFUSE)
+    ]
+    return [
+        Finding(code, Severity.WARNING, _WARNINGS[code][0], evidence, _WARNINGS[code][1])
+        for code, evidence in found
+    ]
+
+
+def _about_file(
+    record: FileRecord, root: Path, paths: Collection[str], outputs: Collection[str], goes_on: bool
+) -> Iterator[tuple[str, str]]:
+    """Codes and evidence."""
+    now = observe(replace(record, digest=""), root)  # it was digested a moment ago
+    kind = kind_of(record, paths=paths, outputs=outputs, sqlite=now.sqlite)
+    if not (record.writable and now.exists and (goes_on or record.carried)):
+        if now.mtime_ns != record.mtime_ns:
+            now = observe(record, root)
+        decision = decide(record, now, FilePolicy.REWIND, kind)
+        if decision.act is Act.REFUSE:
+            yield NOT_RESTORABLE, f"{record.path}: {decision.why}"
+            return
+    if is_volatile(record.path) and decide(record, FileNow(False), FilePolicy.REFUSE, kind).act is Act.REFUSE:
+        yield "volatile-files", f"{record.path}, {record.size} bytes"
+    if not goes_on or not record.writable:
+        return
+    if kind in (Kind.DATABASE, Kind.IDLE_SQLITE):
+        yield "database", record.path
+    elif kind is Kind.IN_DRAFT_FOLDER or (kind is Kind.DRAFT and not record.carried):
+        yield "half-written", f"{record.path}, {record.size} bytes"
+    elif kind is Kind.PLAIN and record.sequential and not (record.carried or record.append):
+        yield "large-output", f"{record.path}, {record.size} bytes"
+    elif not (record.carried or record.sequential or record.settled):
+        yield "written-in-place", f"{record.path}, {record.size} bytes"
+
+
+def about_machine(criu: Criu) -> list[Finding]:
+    """Why this command could not restore its own snapshot. Warnings: another node may be able to."""
+    found = platform_facts.differences(platform_facts.facts(criu), criu)
+    return [replace(finding, severity=Severity.WARNING) for finding in found]
+
+
+def foreseen(tree: Tree, *, goes_on: bool) -> list[Finding]:
+    """The :func:`findings` that a take would have, as far as /proc shows them. Nothing is stopped."""
+    files, places = list[FileRecord](), list[Place]()
+    root, facts = root_folder(tree.root.pid), describe.root_facts(tree.root)
+    for member in tree.living:
+        with suppress(procfs.ProcessGoneError, OSError):
+            files += _open_files(member.pid, facts.began if goes_on else math.inf)
+            folder = procfs.PROC / str(member.pid) / "cwd"
+            if folder.stat().st_nlink:
+                places.append(Place(os.readlink(folder), Need.FOLDER))
+    files = _as_carried(files, file_evidence.carried_at_stop(files, tmpfs_devices(os.getpid())))
+    files = _as_carried(files, file_evidence.carried_later(files))
+    places = [*place_evidence.temporary(facts.tmpdir, root, facts.began, facts.uid), *places]
+    places = place_evidence.read(places, root, facts.began, files)
+    found = findings(files, places, root, outputs_of(facts.stdio), goes_on=goes_on)
+    return [f for f in found if f.code != NOT_RESTORABLE]  # a running job moves under our eyes
+
+
+def _as_carried(files: Sequence[FileRecord], chosen: Sequence[FileRecord]) -> list[FileRecord]:
+    paths = {record.path for record in chosen}
+    return [replace(record, carried="planned") if record.path in paths else record for record in files]
+
+
+def _open_files(pid: int, quiet_before: float) -> Iterator[FileRecord]:
+    base = procfs.PROC / str(pid)
+
+    def record(name: str, link: Path, flags: int, pos: int, mapped: bool) -> Iterator[FileRecord]:
+        if name.startswith("/") and not name.startswith(KERNEL_S_OWN) and not name.endswith(" (deleted)"):
+            seen = link.stat()
+            if stat.S_ISREG(seen.st_mode):
+                settled = mapped and seen.st_mtime < quiet_before
+                bare = FileRecord(0, name, flags, pos, 0, 0, mapped=mapped, settled=settled)
+                yield file_evidence.with_facts(bare, seen)
+
+    for d in procfs.descriptors(pid):
+        with suppress(OSError):  # closed meanwhile
+            for found in record(d.target, base / "fd" / str(d.fd), 0, 0, False):
+                # After the size, so that a writer is still at the end. "pos: N flags: N" (proc_pid_fdinfo(5))
+                _, pos, _, flags, *_ = (base / "fdinfo" / str(d.fd)).read_bytes().split()
+                yield replace(found, flags=int(flags, 8), pos=int(pos))
+    for m in procfs.mappings(pid):
+        with suppress(OSError):
+            link = base / "map_files" / f"{m.start:x}-{m.end:x}"
+            yield from record(m.name, link, os.O_RDONLY, 0, not m.private and "w" in m.perms)

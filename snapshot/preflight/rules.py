@@ -1,0 +1,283 @@
+"""Reasons why this job can't be snapshotted, found from /proc before anything is stopped.
+
+Sources: research on process shapes with criu 4.1 and 4.2, and the upstream issues named beside
+each rule.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.cost.predict import JobFacts
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.files import carried as carried_files
+from cw_snapshot.snapshot.files import linked as linked_files
+from cw_snapshot.snapshot.files import lost_state, terminals, watches
+from cw_snapshot.snapshot.findings import Finding, Severity, together
+from cw_snapshot.snapshot.gpu.backend import AmdBackend, Needs
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.pagemap import Pagemap, scan_finds_guards
+from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts as ProcessFacts
+from cw_snapshot.snapshot.kernel.process_facts import gather as gather
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.memory.shadows import looks_like_shadow
+from cw_snapshot.snapshot.preflight import headroom, short_transfers, socket_findings, surroundings
+
+_PLAIN_DEVICES = {"null", "zero", "full", "random", "urandom", "kmsg", "tty", "ptmx"}
+"""Character devices of /dev that criu dumps by path."""
+
+GPU_CODE = "gpu"
+"""Of findings about NVIDIA's devices."""
+
+_UNSUPPORTED_ANON = {
+    "[userfaultfd]": ("userfaultfd", "criu can't dump a userfaultfd"),
+    "[perf_event]": ("perf-event", "criu can't dump a perf event; stop the profiler"),
+    "[fanotify]": ("fanotify", "criu can't dump this fanotify descriptor"),
+}
+
+
+_MEMORY_PARTS = 4
+"""A file that lives in memory may have one part in so many of the available memory: it is copied."""
+
+
+class PreflightRefusedError(CwError):
+    """The job can't be snapshotted as it is; it was not touched.
+
+    Fix: see each finding. `take --force` tries anyway, except across a container's border or where it would
+    stop this command or the machine; a dump that fails lets the job go on.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+    def __init__(self, findings: Sequence[Finding]) -> None:
+        super().__init__(evidence=[str(f) for f in together(findings)])
+        self.findings = list(findings)
+
+
+def inspect(
+    tree: Tree, facts: Sequence[ProcessFacts], criu: Criu, job: JobFacts, *, goes_on: bool = True
+) -> list[Finding]:
+    """All findings about a job, the worst first.
+
+    :param job: its size, as a prediction takes it.
+    :param goes_on: it is to run while its shadows live (not with `--stop`).
+    """
+    findings = [*_about_root(tree), *_about_main_threads(tree)]
+    if findings:
+        return findings  # nothing else can be asked of such a tree
+    findings += [finding for one in facts for finding in _about_process(one, criu)]
+    findings += surroundings.findings(tree)
+    findings += _about_orphans(tree)
+    findings += socket_findings.findings(tree, facts)
+    findings += terminals.findings(facts)
+    findings += headroom.findings(tree, job, goes_on=goes_on)
+    return sorted(findings, key=lambda f: -f.severity)
+
+
+def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
+    return Finding(code, Severity.REFUSAL, what, evidence, fix)
+
+
+def _about_process(one: ProcessFacts, criu: Criu) -> Iterator[Finding]:
+    who = one.who
+    for descriptor in one.descriptors:
+        yield from _about_target(descriptor.target, f"{who} fd {descriptor.fd}")
+    for target in sorted(
+        {m.name for m in one.mappings if m.name.startswith(("/dev/", "anon_inode:", "/anon_inode"))}
+    ):
+        yield from _about_target(
+            target.removeprefix("/") if "anon_inode" in target else target, f"{who} mapping"
+        )
+    if not one.own_ipc and (segments := [m.name for m in one.mappings if m.name.startswith("/SYSV")]):
+        yield _refuse(
+            "sysv-shm",
+            "the job uses SysV shared memory of the host's ipc namespace, which criu can't dump",
+            f"{who} {segments[0]}",
+            "start the job with `cw-snapshot run`, which gives it an ipc namespace of its own",
+        )
+    # Neither /proc nor the ring shows requests in flight: the ring holds completions only (fs/aio.c).
+    if rings := [m for m in one.mappings if m.name.startswith("/[aio]")]:
+        yield _refuse(
+            "linux-aio",
+            "the job uses Linux AIO: the pause ends io_getevents early, and requests in flight never "
+            "complete after a restore",
+            f"{who} mapping {rings[0].start:x}-{rings[0].end:x} -> [aio]",
+            "turn it off (DeepSpeed: offload to `cpu`, not `nvme`; MySQL: innodb_use_native_aio=0), or use "
+            "`--force` when you know that no request is in flight",
+        )
+    yield from watches.findings(one)
+    yield from lost_state.findings(one)
+    yield from short_transfers.findings(one)
+    yield from linked_files.findings(who, one.member.pid, one.descriptors, one.mappings)
+    yield from _about_files_in_memory(one, who)
+    yield from _about_state(one, who)
+    if not (criu.dumps_guards and scan_finds_guards()):
+        yield from _about_guards(one, who, criu)
+
+
+def _about_files_in_memory(one: ProcessFacts, who: str) -> Iterator[Finding]:
+    allowed = procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS
+    for file in carried_files.find(one.member.pid, one.descriptors, one.mappings):
+        if file.size > allowed:
+            yield _refuse(
+                "file-in-memory",
+                f"a file on a tmpfs is too large ({file.size} bytes; at most {allowed}) to be carried in "
+                "the snapshot",
+                f"{who} {file.where}",
+                "close it before the take, make it smaller, or keep it on a disk",
+            )
+
+
+def _about_target(target: str, evidence: str) -> Iterator[Finding]:
+    evidence = f"{evidence} -> {target}"
+    if "[io_uring]" in target:
+        yield _refuse(
+            "io-uring",
+            "io_uring can't be dumped (checkpoint-restore/criu#2131)",
+            evidence,
+            "start the job with `cw-snapshot run`, without --allow-io-uring, which makes libraries fall back "
+            "to epoll; for torch's TCPStore alone USE_LIBUV=0 is enough",
+        )
+    elif target.startswith("/dev/infiniband/"):
+        yield _refuse(
+            "uverbs",
+            "RDMA devices can't be dumped",
+            evidence,
+            "use a TCP transport (NCCL_IB_DISABLE=1, UCX_TLS=tcp,self,sysv)",
+        )
+    elif target.startswith("/dev/nvidia"):
+        yield _refuse(
+            GPU_CODE,
+            "the job uses GPUs",
+            evidence,
+            "read docs/gpu.md, then say `--gpu`, or `gpu: true` in a policy",
+        )
+    elif target.startswith(AmdBackend.devices):
+        why, fix = AmdBackend.lacking(Needs.CHECKPOINTS)
+        yield _refuse("gpu-amd", why, evidence, fix)
+    elif target.startswith("/dev/") and _foreign_device(target):
+        yield _refuse(
+            "device-file",
+            "an open device file can't be dumped",
+            evidence,
+            "close it before the take",
+        )
+    elif target.startswith("anon_inode:") and (
+        known := _UNSUPPORTED_ANON.get(target.removeprefix("anon_inode:"))
+    ):
+        yield _refuse(known[0], known[1], evidence, "close it before the take")
+
+
+def _foreign_device(target: str) -> bool:
+    name = target.removeprefix("/dev/").removesuffix(" (deleted)")
+    if name in _PLAIN_DEVICES or name.startswith(("shm/", "pts/", "mqueue/", "hugepages")):
+        return False
+    try:
+        return not Path(target).is_file() and not Path(target).is_dir()
+    except OSError:
+        return True
+
+
+def _about_state(one: ProcessFacts, who: str) -> Iterator[Finding]:
+    if one.status.get("TracerPid", "0") != "0":
+        yield _refuse(
+            "traced",
+            "a debugger or tracer is attached",
+            f"{who} traced by pid {one.status['TracerPid']}",
+            "detach it before the take",
+        )
+    # criu asks the process itself (getsid(2)), in the innermost of its pid namespaces.
+    if one.status.get("NSsid", "1").split()[-1] == "0":
+        yield _refuse(
+            "session-outside",
+            "the leader of its session is outside of its pid namespace; criu can't dump that",
+            who,
+            "start the job with `cw-snapshot run`, or with `setsid`",
+        )
+
+
+def _about_guards(one: ProcessFacts, who: str, criu: Criu) -> Iterator[Finding]:
+    try:
+        with Pagemap(one.member.pid) as pagemap:
+            for mapping in one.mappings:
+                if (
+                    mapping.private
+                    and mapping.name != "[vsyscall]"
+                    and pagemap.guards(mapping.start, mapping.end)
+                ):
+                    yield _refuse(
+                        "guard-region",
+                        f"guard regions (MADV_GUARD_INSTALL) are lost by criu {criu.version_text}",
+                        f"{who} mapping {mapping.start:x}-{mapping.end:x}",
+                        "install criu >= 4.2",
+                    )
+                    return
+    except ProcessGoneError:
+        return
+
+
+def _about_root(tree: Tree) -> Iterator[Finding]:
+    if any(m.pid == os.getpid() for m in tree.members):
+        yield _refuse(
+            "own-tree",
+            "this command is part of the tree: it would stop itself",
+            f"pid {os.getpid()} below pid {tree.root.pid}",
+            "name the job's root process, or run the command from another session",
+        )
+    # Kernel threads have no memory; pid 1 holds the machine (or the container) together.
+    status = procfs.status(tree.root.pid)
+    kernel_s = status.get("Kthread", "0" if "VmSize" in status else "1")  # the field is new in 6.7
+    if tree.root.pid <= 2 or kernel_s == "1":
+        yield _refuse(
+            "not-a-job",
+            "this is the init or a thread of the kernel",
+            f"pid {tree.root.pid} ({procfs.read_stat(tree.root.pid).comm})",
+            "name the job's root process",
+        )
+
+
+def _about_main_threads(tree: Tree) -> Iterator[Finding]:
+    """Such a process has no files, memory and namespaces in /proc any more."""
+    for member in tree.living:
+        with suppress(ProcessGoneError):
+            stat = procfs.read_stat(member.pid)
+            if stat.state in "ZX" and not procfs.has_ended(member.pid):
+                yield _refuse(
+                    "main-thread-exited",
+                    "the main thread has ended while others run; criu can't dump that",
+                    f"pid {member.pid} ({stat.comm})",
+                    "end the process, or don't call pthread_exit() from main()",
+                )
+
+
+def _about_orphans(tree: Tree) -> Iterator[Finding]:
+    """Processes of the job that its root has lost: criu dumps what hangs below one root."""
+    try:
+        init = procfs.read_stat(tree.root.pid).ppid
+        if (
+            procfs.namespace(init, "pid") != procfs.namespace(tree.root.pid, "pid")
+            or procfs.ns_pid(init) != 1
+            or init == 1
+        ):
+            return
+        children = procfs.children(init)
+    except (ProcessGoneError, PermissionError):
+        return
+    for pid in children:
+        try:
+            stat = procfs.read_stat(pid)
+            lost = pid != tree.root.pid and stat.state not in "ZX" and not looks_like_shadow(pid)
+        except ProcessGoneError:
+            continue
+        if lost:
+            yield _refuse(
+                "orphan",
+                "a process of the job has left its tree and would be lost",
+                f"pid {pid} ({stat.comm})",
+                "let it end, or start it in the foreground",
+            )

@@ -1,0 +1,64 @@
+"""Preflight's rules about the sockets of a job."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.network import mptcp
+from cw_snapshot.snapshot.network.socket_peers import (
+    SOCK_STREAM,
+    tcp_connections,
+    tcp_to_outside,
+    unix_peers,
+    unix_sockets,
+)
+
+_MOST_CONNECTIONS = 640
+"""criu holds a descriptor of every connected TCP socket and up to 252 more while it fetches them
+(criu/parasite-syscall.c), and libnftables calls select(2), which aborts at descriptor 1024: criu would
+die in the middle of the dump, and the job with it. 600 were dumped, with 800 criu died."""
+
+
+def findings(tree: Tree, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
+    """Connections that criu can't dump, or of which the snapshot would hold one end only."""
+    for one in facts:
+        yield from mptcp.findings(one.who, one.member.pid, one.descriptors)
+    holder = {
+        int(d.target[8:-1]): f"{one.who} fd {d.fd}"
+        for one in facts
+        for d in one.descriptors
+        if d.target.startswith("socket:[")
+    }
+    connected = sum(1 for c in tcp_connections(tree.root.pid) if c.inode in holder)
+    if connected > _MOST_CONNECTIONS:
+        yield Finding(
+            "too-many-connections",
+            Severity.REFUSAL,
+            f"criu can hold {_MOST_CONNECTIONS} connected TCP sockets, and dies of many more",
+            f"{connected} in the tree of pid {tree.root.pid}",
+            "close some before the take",
+        )
+    for connection in tcp_to_outside(tree.root.pid, holder):
+        yield Finding(
+            "tcp-outside",
+            Severity.WARNING,
+            "a connection to a process outside the job: after a restore it is reset",
+            f"{holder[connection.inode]} {connection}",
+        )
+    if procfs.namespace(tree.root.pid, "net") != procfs.namespace(os.getpid(), "net"):
+        return  # criu refuses by itself what is not seen here
+    kinds = unix_sockets(tree.root.pid)
+    for inode, peer in unix_peers().items():
+        if inode in holder and peer not in holder and kinds.get(inode) == SOCK_STREAM:
+            yield Finding(
+                "unix-outside",
+                Severity.REFUSAL,
+                "a unix connection to a process outside the job can't be dumped",
+                f"{holder[inode]} -> socket:[{peer}]",
+                "close it before the take, or start the other process as part of the job",
+            )

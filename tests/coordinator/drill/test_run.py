@@ -1,0 +1,60 @@
+"""What a drill decides: which places are protected, which processes are a rank."""
+
+from __future__ import annotations
+
+import subprocess
+from contextlib import nullcontext
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.coordinator.drill.isolation import Mount, parse_mounts, places
+from cw_snapshot.coordinator.drill.run import NoRoomForDrillError, die_first, refuse_to_crowd
+from cw_snapshot.coordinator.drill.watch import ranks_of
+from cw_snapshot.snapshot.kernel import cgroups
+from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
+from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.storage.commit import Commit
+
+MOUNTS = """\
+21 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
+22 21 0:20 / /proc rw - proc proc rw
+23 21 0:21 / /dev rw - devtmpfs udev rw
+24 23 0:22 / /dev/shm rw - tmpfs tmpfs rw
+25 21 0:23 / /run rw - tmpfs tmpfs rw
+26 21 8:2 / /data/my\\040disk rw master:3 - xfs /dev/sdb1 rw
+27 21 8:3 / /data/my\\040disk rw - nfs4 host:/x rw
+28 21 0:24 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw
+"""
+
+
+def test_what_is_protected() -> None:
+    mounts = parse_mounts(MOUNTS)
+    assert Mount("/data/my disk", "nfs4") in mounts
+    assert len(mounts) == 7, "of two at one point the last is seen"
+    found = places(mounts, ["/data", "/dev", "/home", "/proc", "/run", "/sys"])
+    assert found == ["/data", "/data/my disk", "/home", "/run"]
+
+
+def test_a_drill_takes_no_memory_from_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is refused where they might be short of it, and would be killed before them."""
+    group = MemoryGroup("/job", 1000 << 20, 500 << 20, reclaimable=0, oom_kills=0, kills_all=False)
+    monkeypatch.setattr(cgroups, "memory_of", lambda _: [group])
+    for needed, fits in ((300 << 20, True), (450 << 20, False)):
+        commit = Commit(
+            "a", "S", 0, datetime.now(UTC), (), summary={"take": {"pages": {"seen_bytes": needed}}}
+        )
+        with nullcontext() if fits else pytest.raises(NoRoomForDrillError, match="450 MiB"):
+            refuse_to_crowd(commit)
+    with subprocess.Popen(["sleep", "600"]) as process:
+        die_first([process.pid])
+        assert Path(f"/proc/{process.pid}/oom_score_adj").read_text() == "1000\n"
+        process.kill()
+
+
+def test_processes_of_ranks() -> None:
+    launcher, first, loader, second = (Member(pid, pid) for pid in range(4))
+    found = ranks_of([launcher, first, loader, second], {first: 0, loader: 0, second: 1}.get)
+    assert found == {0: [first, loader], 1: [second]}
+    assert list(ranks_of([launcher, second], lambda _: None)) == [None]

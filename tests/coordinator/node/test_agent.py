@@ -1,0 +1,59 @@
+"""What an agent answers without a worker and without a network."""
+
+from __future__ import annotations
+
+import errno
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from cw_snapshot.coordinator import state
+from cw_snapshot.coordinator.node.agent import Agent
+from cw_snapshot.coordinator.protocol.epochs import Epochs
+from cw_snapshot.coordinator.protocol.tls import COORDINATOR
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, from_text
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.snapshot.network import old_addresses
+
+
+class Call:
+    """The context of a call by the coordinator."""
+
+    code: grpc.StatusCode | None = None
+    details = ""
+
+    def auth_context(self) -> dict[str, tuple[bytes, ...]]:
+        return {"x509_common_name": (COORDINATOR.encode(),)}
+
+    def set_code(self, code: grpc.StatusCode) -> None:
+        self.code = code
+
+    def set_details(self, details: str) -> None:
+        self.details = details
+
+
+def test_a_plan_takes_no_turn(tmp_path: Path) -> None:
+    """A take that has begun at the coordinator, and not yet here, would be told that it is an old one."""
+    begin = wire.Begin(epoch=2, operation="op", job="job", take=wire.BeginTake(plan_only=True))
+    call: Any = Call()
+    list(Agent("n1", Settings(state_dir=tmp_path)).operate(iter([wire.ToNode(begin=begin)]), call))
+    assert Epochs(tmp_path / "epochs.json").begin("job/0", 1)
+
+
+def test_a_full_disk_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(*_: Any) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device", str(tmp_path))
+
+    monkeypatch.setattr("cw_snapshot.coordinator.protocol.epochs.write_json", full)
+    monkeypatch.setattr(old_addresses, "jobs_with_tables", list)
+    call: Any = Call()
+    begin = wire.Begin(epoch=1, operation="op", job="job", take=wire.BeginTake())
+    assert not list(Agent("n1", Settings(state_dir=tmp_path)).operate(iter([wire.ToNode(begin=begin)]), call))
+    assert call.code is grpc.StatusCode.FAILED_PRECONDITION, "which means that we are told why"
+    error = from_text(call.details, "n1")
+    assert isinstance(error, RemoteError)
+    assert "No space left" in error.message
+    assert state.read_json(tmp_path / "epochs.json") is None

@@ -1,0 +1,58 @@
+from __future__ import annotations
+
+import socket
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+from cw_snapshot.coordinator.node.worker import Worker, take_settings
+from cw_snapshot.coordinator.protocol.barrier import TAKE, Member, Phase
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire import remote_errors
+from cw_snapshot.coordinator.protocol.wire.frames import Frames
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import ExitCode
+from cw_snapshot.snapshot.gpu.backend import GpuLostError
+from cw_snapshot.storage.compression import Compression
+
+
+def test_the_coordinator_decides_for_all_nodes() -> None:
+    """Where they store, how they compress, and how long the job may stand still."""
+    own = Settings(threads=3, compression=Compression.FAST)
+    told = wire.Begin(repository="/r", pause_limit_seconds=60, take=wire.BeginTake(compression="small"))
+    minute = timedelta(minutes=1)
+    decided = Settings(threads=3, repository="/r", max_pause=minute, compression=Compression.SMALL)
+    assert take_settings(told, own) == decided
+    older = wire.Begin(pause_limit_seconds=60, take=wire.BeginTake())
+    assert take_settings(older, own) == replace(own, max_pause=minute)
+
+
+class Unlucky:
+    """Work that can't be undone."""
+
+    stopped_since = None
+    pause_limit = 60.0
+
+    def do(self, phase: Phase) -> dict[str, Any]:
+        return {}
+
+    def finish(self, *, durable: bool) -> None: ...
+
+    def undo(self, error: BaseException | None = None) -> None:
+        raise GpuLostError
+
+
+def test_harm_in_the_undoing_is_told() -> None:
+    """Also by a node that was not to blame, and was told to give up."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        coordinator = Frames(ours)
+        for phase in (Phase.OPEN, Phase.ABORT):
+            coordinator.send(wire.ToNode(command=wire.Command(epoch=1, phase=phase)))
+        ours.shutdown(socket.SHUT_WR)
+        Worker(Frames(theirs), Member(1, "n1", TAKE)).run(Unlucky())
+        theirs.shutdown(socket.SHUT_WR)
+        votes = [coordinator.receive(wire.FromNode()) for _ in range(2)]
+    assert [vote and vote.vote.yes for vote in votes] == [True, False]
+    assert votes[1] is not None
+    assert remote_errors.from_text(votes[1].vote.json, "n1").exit_code is ExitCode.HARMED

@@ -1,0 +1,28 @@
+"""Finding an installed criu."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.snapshot.criu.binary import Criu, system_criu
+
+
+@pytest.mark.parametrize(
+    "place",
+    ["lib/python3/dist-packages", "lib/python3.9/site-packages", "lib64/python3.13/site-packages", "venv"],
+)
+def test_pycriu_is_found_where_it_is_installed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
+) -> None:
+    binary, package = tmp_path / "sbin/criu", tmp_path / place / "pycriu"
+    binary.parent.mkdir()
+    binary.write_text("#!/bin/sh\necho Version: 4.2\n")
+    binary.chmod(0o755)
+    for folder in {package, tmp_path / "venv/pycriu"}:
+        folder.mkdir(parents=True)
+        (folder / "rpc_pb2.py").touch()
+    monkeypatch.setenv("PATH", str(binary.parent))
+    monkeypatch.syspath_prepend(tmp_path / "venv")
+    assert system_criu() == Criu(binary, (4, 2), package)
