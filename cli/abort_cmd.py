@@ -1,4 +1,4 @@
-"""`cw-snapshot abort`: end an operation that runs."""
+"""`cw-snapshot abort`: abort a running operation."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from cw_snapshot.errors import ExitCode
     ExitCode.ABORTED,
     ExitCode.NOT_FOUND,
     meanings={
-        ExitCode.OK: "the operation was given up, and has ended",
+        ExitCode.OK: "the operation was aborted and has ended",
         ExitCode.REFUSED: "it has ended already, or its command runs on another machine",
-        ExitCode.ABORTED: "its command has died; or interrupted while waiting for its end",
+        ExitCode.ABORTED: "its command died, or the wait for it was interrupted",
         ExitCode.NOT_FOUND: "no such operation",
     },
 )
 @settings_options()
 @click.argument("operation", metavar="OP")
 def abort_command(context: Context, operation: str) -> None:
-    """Give up a take or restore that runs, and wait until it has ended.
+    """Abort a running take or restore and wait for it to end.
 
-    OP is the id of an operation or a unique beginning of one, `latest`, or `latest:JOB`. A job that is
-    taken runs on; what a restore has made is ended, on all nodes. Its command is told so by SIGTERM, and
-    ends as if that had come from a terminal.
+    OP is an operation id, a unique prefix of one, `latest`, or `latest:JOB`. After an aborted take the job
+    keeps running. An aborted restore kills what it started, on all nodes. The operation's command receives
+    SIGTERM and exits as if you had sent the signal from a terminal.
     """
     context.store()
     folder = find_operation(context.settings.state_dir, operation)

@@ -17,18 +17,18 @@ _file = GivenPath()
 
 @command("agent", ExitCode.REFUSED)
 @settings_options("threads", "limit_memory")
-@click.option("--node", required=True, help="Name of this node in the cluster; its certificate has it too.")
+@click.option("--node", required=True, help="This node's name in the cluster and in its certificate.")
 @click.option("--listen", required=True, metavar="HOST:PORT", help="Address to listen on.")
-@click.option("--authority", required=True, type=_file, help="Certificate of the cluster's authority.")
+@click.option("--authority", required=True, type=_file, help="The cluster's CA certificate.")
 @click.option("--certificate", required=True, type=_file, help="Certificate of this node.")
-@click.option("--key", required=True, type=_file, help="Its private key.")
+@click.option("--key", required=True, type=_file, help="Private key of this node.")
 def agent_command(
     context: Context, node: str, listen: str, authority: Path, certificate: Path, key: Path
 ) -> None:
     """Serve the coordinator on this node, until SIGTERM.
 
-    Only over mutual TLS, and only callers whose certificate names them cw-snapshot-coordinator.
-    `ready` is printed when it listens.
+    The agent requires mutual TLS and accepts only callers with a certificate for cw-snapshot-coordinator. It
+    prints `ready` once it is listening.
     """
     from cw_snapshot.coordinator.node.agent import Agent, serve
     from cw_snapshot.coordinator.protocol.tls import Identity
@@ -45,5 +45,5 @@ def agent_command(
         lambda: click.echo("ready"),
     )
     ended.wait()
-    # Operations under way lose their coordinator: each lets its tree go.
+    # Running operations lose their coordinator, so each releases its tree.
     server.stop(grace=None).wait()

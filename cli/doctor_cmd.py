@@ -44,9 +44,9 @@ def _print(findings: list[Finding]) -> None:
 
 @command("doctor", ExitCode.WARNINGS, ExitCode.FAILURES)
 @settings_options()
-@click.option("--fix", is_flag=True, help="Remove what dead takes and restores have left.")
+@click.option("--fix", is_flag=True, help="Clean up after takes and restores that died.")
 def doctor_command(context: Context, fix: bool) -> int:
-    """Check whether this machine can take and restore snapshots, and what dead runs have left."""
+    """Check that this machine can take and restore snapshots, and find leftovers of dead operations."""
     findings = all_checks()
     if os.geteuid() == 0:
         for leftover in find_leftovers():
@@ -54,7 +54,7 @@ def doctor_command(context: Context, fix: bool) -> int:
                 if fix:
                     leftover.remove()
                 findings.append(as_finding(leftover, fix))
-            except JobHarmedError as error:  # the others are wanted back all the same
+            except JobHarmedError as error:  # still recover the others
                 evidence = "; ".join([leftover.evidence, *error.evidence])
                 findings.append(Finding("harmed", Severity.REFUSAL, error.message, evidence, error.fix))
     code = exit_code(findings)

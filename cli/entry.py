@@ -1,4 +1,4 @@
-"""The console script: starts the interpreter anew, isolated, before anything of ours is imported.
+"""The console script: restarts the interpreter in isolated mode before importing any of our code.
 
 The engine runs as root in folders and environments of other people's jobs. Isolated mode (-I)
 ignores PYTHONPATH and the current folder, so that no `yaml.py` of a job runs as root.
@@ -15,8 +15,8 @@ _INTERRUPTED = 4
 
 
 def _open_closed_streams() -> None:
-    """Give stdin, stdout and stderr something to be: with one of them closed, the next file that is
-    opened takes its number, and what we print goes into it."""
+    """Reopen stdin, stdout and stderr if they are closed. Otherwise the next file we open would take the
+    free number and receive our output."""
     for fd in (0, 1, 2):
         try:
             os.fstat(fd)
@@ -25,16 +25,16 @@ def _open_closed_streams() -> None:
 
 
 def _end(status: int) -> None:
-    """End with a status, also after an interrupt.
+    """Exit with a status, even after an interrupt.
 
-    Python itself would end by SIGINT if that came while a text was executed, as dataclasses do when they are
-    imported: it counts as unhandled whoever has handled it (Python/pythonrun.c, run_eval_code_obj).
+    Python would die of SIGINT if the signal arrived while it executed source text, as dataclasses do on
+    import. It then counts as unhandled even if it was caught (Python/pythonrun.c, run_eval_code_obj).
     """
     if status == _INTERRUPTED:
-        from contextlib import suppress  # here: it takes longer to import than all of this file
+        from contextlib import suppress  # late: slower to import than this whole file
 
         for stream in (sys.stdout, sys.stderr):
-            with suppress(OSError, ValueError):  # nobody listens any more, or it is closed
+            with suppress(OSError, ValueError):  # the reader is gone, or the stream is closed
                 stream.flush()
         os._exit(status)
     sys.exit(status)
@@ -44,12 +44,12 @@ def main() -> None:
     try:
         _open_closed_streams()
         if not sys.flags.isolated:
-            # numpy would start a thread per processor for linear algebra that is never done. The jobs
-            # that we start must not inherit it: coordinator/node/start.py looks at the second variable.
+            # numpy would start one thread per CPU for linear algebra that we never do. Jobs must not inherit
+            # the setting: coordinator/node/start.py checks the second variable.
             if "OPENBLAS_NUM_THREADS" not in os.environ:
                 os.environ |= {"OPENBLAS_NUM_THREADS": "1", "CW_SNAPSHOT_OWN_OPENBLAS": "1"}
-            # An interrupt waits until a command begins (cli/command.py). An interpreter that starts, and some
-            # imports, would make another error of it.
+            # Defer interrupts until a command starts (cli/command.py). Interpreter startup and some imports
+            # would turn them into other errors.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             os.execv(sys.executable, [sys.executable, "-I", "-m", "cw_snapshot.cli", *sys.argv[1:]])
         from cw_snapshot.cli.main import run

@@ -1,4 +1,4 @@
-"""`cw-snapshot gpu-back`: give a job its GPUs back when nobody else does."""
+"""`cw-snapshot gpu-back`: give a job its GPUs back after a killed take."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from cw_snapshot.snapshot.kernel import tree
     ExitCode.NOT_FOUND,
     ExitCode.HARMED,
     meanings={
-        ExitCode.OK: "all processes of the job that use CUDA go on",
-        ExitCode.REFUSED: "a take is under way, or its helper is at work",
-        ExitCode.ABORTED: "interrupted; what had begun goes on without this command",
-        ExitCode.HARMED: "the GPU memory of a process could not be brought back",
+        ExitCode.OK: "all of the job's CUDA processes are running",
+        ExitCode.REFUSED: "a take or its helper is still running",
+        ExitCode.ABORTED: "interrupted; work already started continues without this command",
+        ExitCode.HARMED: "the GPU memory of a process could not be restored",
     },
 )
 @settings_options()
-@click.option("--pid", type=click.IntRange(min=1), help="Of the tree below this process.")
+@click.option("--pid", type=click.IntRange(min=1), help="Act on the tree below this process.")
 @click.argument("job", required=False)
 def gpu_back_command(context: Context, pid: int | None, job: str | None) -> None:
-    """Let JOB go on with its GPU memory, when a take has left it stopped or waiting for its GPUs.
+    """Resume JOB with its GPU memory after a take left it stopped or waiting for its GPUs.
 
-    That takes somebody who kills both the take and its helper `cw-gpu`; else the helper does it. Of a job on
-    several nodes name the tree on each of them with --pid.
+    You need this only if both the take and its helper `cw-gpu` were killed; otherwise the helper does it. For
+    a multi-node job, run it on each node with --pid.
 
     \b
     cw-snapshot gpu-back llama

@@ -10,7 +10,7 @@ import click
 
 
 class Group(click.Group):
-    """A group whose help ends with where exit statuses are explained."""
+    """A group whose help ends with a pointer to the exit statuses."""
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("EXIT STATUS"):
@@ -18,11 +18,11 @@ class Group(click.Group):
 
 
 class FileGroup(Group):
-    """A group whose commands are files of their own, imported when they are used.
+    """A group whose commands live in separate files and are imported on demand.
 
     :param summaries: each command's name and a line about it, in the order of the help. The command `NAME` is
         the attribute `NAME_command` of the module `NAME_cmd`.
-    :param prefix: of the modules' names.
+    :param prefix: the prefix of the module names.
     """
 
     def __init__(self, *words: Any, summaries: Mapping[str, str], prefix: str = "", **options: Any) -> None:

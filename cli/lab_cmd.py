@@ -18,13 +18,13 @@ from cw_snapshot.lab.labs import Lab
 
 
 def _usual_lab() -> str:
-    """The lab whose cluster file CW_SNAPSHOT_CLUSTER names, as `lab up` says to set it; else `lab`."""
+    """The lab whose cluster file CW_SNAPSHOT_CLUSTER names (see `lab up`), or else `lab`."""
     folder = absolute(os.environ.get("CW_SNAPSHOT_CLUSTER", "")).parent
     return folder.name if folder.parent == labs.FOLDER else "lab"
 
 
 _lab_option = click.option(
-    "--lab", "name", default=_usual_lab, help="Name of the lab (that of CW_SNAPSHOT_CLUSTER, or lab)."
+    "--lab", "name", default=_usual_lab, help="Lab name (default: from CW_SNAPSHOT_CLUSTER, or lab)."
 )
 
 
@@ -46,7 +46,7 @@ def lab_command() -> None:
 @click.option("--nodes", default=2, show_default=True, help="How many nodes: n1, n2, …")
 @click.option("--nics", default=2, show_default=True, help="NICs of each node: eth0, eth1, …")
 def up_command(context: Context, name: str, nodes: int, nics: int) -> None:
-    """Make a lab. One that is up already, with the same shape, is left as it is."""
+    """Create a lab. Does nothing if it is already up with the same shape."""
     require_root()
     with callers_core_limit():  # agents pass it on to jobs
         lab, made = labs.up(name, nodes, nics)
@@ -63,7 +63,7 @@ def up_command(context: Context, name: str, nodes: int, nics: int) -> None:
 @settings_options()
 @click.option("--lab", "name", help="Only this lab.")
 def status_command(context: Context, name: str | None) -> None:
-    """Show the labs, their nodes, and how their links stand."""
+    """Show the labs, their nodes and the state of their links."""
     require_root()
     found = [labs.find(name)] if name is not None else labs.every()
     documents = [document for lab in found if (document := _describe_if_there(lab)) is not None]
@@ -85,7 +85,7 @@ def down_command(context: Context, name: str) -> None:
 @click.argument("node")
 @click.argument("words", metavar="CMD...", nargs=-1, required=True, type=click.UNPROCESSED)
 def exec_command(name: str, node: str, words: tuple[str, ...]) -> None:
-    """Run a command on a node; ends with the status of that command."""
+    """Run a command on a node and exit with its status."""
     require_root()
     lab = labs.find(name)
     enter = host_names.entering(lab.plan, lab.folder, lab.node(node))
@@ -99,7 +99,7 @@ def exec_command(name: str, node: str, words: tuple[str, ...]) -> None:
 @command("cut", ExitCode.NOT_FOUND)
 @settings_options()
 @_lab_option
-@click.option("--silent", is_flag=True, help="Drop every frame, but leave the carrier.")
+@click.option("--silent", is_flag=True, help="Drop every frame, but keep the carrier up.")
 @click.argument("node")
 @click.argument("nic")
 def cut_command(context: Context, name: str, silent: bool, node: str, nic: str) -> None:
@@ -130,7 +130,7 @@ def _describe_if_there(lab: Lab) -> dict[str, Any] | None:
     try:
         return _describe(lab)
     except namespaces.IpFailedError:
-        if network.missing(lab.plan):  # it is being taken down just now
+        if network.missing(lab.plan):  # it is shutting down
             return None
         raise
 

@@ -18,7 +18,7 @@ from cw_snapshot.storage.pins import list_pins
 
 
 def describe(commit: Commit, *, pinned: bool, marked: bool) -> dict[str, Any]:
-    """A snapshot as `list --json` and `show --json` tell of it."""
+    """A snapshot as `list --json` and `show --json` report it."""
     return {
         "job": commit.job,
         "snapshot": commit.snapshot,
@@ -54,9 +54,9 @@ def _row(commit: Commit, *, pinned: bool, marked: bool) -> tuple[str, ...]:
 @settings_options("repository")
 @click.argument("job", required=False)
 def list_command(context: Context, job: str | None) -> int:
-    """List the snapshots in the repository, or those of JOB, from the oldest to the newest.
+    """List all snapshots in the repository, or only those of JOB, oldest first.
 
-    One that is marked as bad is damaged, or could not be restored; `latest:JOB` leaves it out.
+    A snapshot marked as bad is damaged or failed to restore; `latest:JOB` skips it.
     """
     repository = context.repository()
     refs = repository.list_snapshots(job)

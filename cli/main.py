@@ -17,26 +17,26 @@ from cw_snapshot.errors import CwError, ExitCode, SystemFailedError, UsageError
 COMMANDS = {
     "doctor": "check this machine",
     "run": "start a job so that it can be snapshotted",
-    "resume-or-run": "go on where a job was, or start it",
+    "resume-or-run": "resume a job where it was, or start it",
     "ps": "list jobs",
     "logs": "show a job's output",
     "links": "show the links that a job uses",
     "stop": "stop a job",
-    "wait": "wait for the end of a job, a take or a restore",
+    "wait": "wait for a job, take or restore to end",
     "take": "take a snapshot of a running job",
-    "restore": "bring a job back",
+    "restore": "restore a job from a snapshot",
     "status": "list takes and restores",
-    "abort": "give up a take or restore that runs",
-    "gpu-back": "give a job its GPUs back after a take that was killed",
+    "abort": "abort a running take or restore",
+    "gpu-back": "give a job its GPUs back after a killed take",
     "list": "list snapshots",
     "show": "show what is in a snapshot",
     "verify": "check that a snapshot can be read back",
-    "drill": "try whether a snapshot brings its job back",
+    "drill": "test that a snapshot restores its job",
     "rm": "delete snapshots",
-    "pin": "keep snapshots whatever the rules say",
+    "pin": "protect snapshots from deletion",
     "unpin": "let rules and `rm` delete snapshots again",
-    "repo": "create and look after repositories",
-    "policy": "protect jobs without typing `take`",
+    "repo": "create and maintain repositories",
+    "policy": "take snapshots automatically",
     "report": "bundle what a bug report needs",
     "agent": "serve the coordinator on this node",
     "lab": "a virtual cluster on this machine",
@@ -58,8 +58,8 @@ class CommandInterruptedError(CwError):
 def main() -> None:
     """Transparent snapshots of running training jobs.
 
-    A snapshot is taken while the job runs; the job pauses for milliseconds and is not changed. It
-    can be restored later, at exactly the step where it was.
+    Take a snapshot while the job runs: the job pauses for milliseconds and needs no changes. Restore it later
+    at exactly the same step.
     """
 
 
@@ -98,7 +98,7 @@ def _status(given: list[str], output: Output) -> int:
             traceback.print_exc()
         return report_error(SystemFailedError(error), as_json=_as_json(given, output))
     except Exception as error:
-        if signal_behind(error):  # it came in the midst of an import, which made this error of it
+        if signal_behind(error):  # an import turned the signal into this error
             return report_error(CommandInterruptedError(), as_json=_as_json(given, output))
         traceback.print_exc()
         return report_error(unexpected(error), as_json=_as_json(given, output))

@@ -1,4 +1,4 @@
-"""The option `--nodes A,B` of commands that begin something on nodes of a cluster."""
+"""The `--nodes A,B` option of commands that start work on cluster nodes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import click
 
 
 class NodeNames(click.ParamType[list[str]]):
-    """Names with commas between them; each once, in the order of the job's trees."""
+    """Unique, comma-separated names, in the order of the job's trees."""
 
     name = "A,B"
 

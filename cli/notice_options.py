@@ -1,4 +1,4 @@
-"""`--on-signal` and `--grace`: of commands that wait until a node will be taken away."""
+"""`--on-signal` and `--grace`, for commands that wait for a preemption notice."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ _GRACE = "30s"
 
 
 def notice_options(what: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """The options; `what` is done when the signal comes."""
+    """Add the options; `what` describes the response to the signal."""
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         function = click.option(
             "--grace",
             metavar="DURATION",
-            help=f"With --on-signal: the time from the signal until the node is taken away ({_GRACE}).",
+            help=f"With --on-signal: the time from the signal until the node is preempted ({_GRACE}).",
         )(function)
         return click.option("--on-signal", metavar="NAME", help=what)(function)
 
@@ -29,10 +29,10 @@ def notice_options(what: str) -> Callable[[Callable[..., Any]], Callable[..., An
 
 
 def notice_of(name: str | None, grace: str | None) -> Notice | None:
-    """What they ask for. From now on the signal is listened to."""
+    """Build the notice from the options and start listening for the signal."""
     if name is None:
         if grace is not None:
-            raise UsageError(what="--grace is what --on-signal leaves; give that too")
+            raise UsageError(what="--grace needs --on-signal")
         return None
     notice = Notice.parse(name, grace or _GRACE, note)
     notice.listen()

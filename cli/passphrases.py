@@ -1,4 +1,4 @@
-"""Asking for passphrases, where somebody sits at the terminal."""
+"""Prompting for passphrases on a terminal."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def ask_passphrase(store: str) -> Passphrase:
 def ask_new_passphrase(options: str) -> Passphrase:
     """A new passphrase, typed twice.
 
-    :param options: that name a file instead.
-    :raises UsageError: nobody can be asked, or what was typed differs.
+    :param options: the options that name a file instead.
+    :raises UsageError: there is no terminal, or the two entries differ.
     """
     if not can_ask():
         raise UsageError(

@@ -1,4 +1,4 @@
-"""`cw-snapshot pin`: keep snapshots whatever the rules say."""
+"""`cw-snapshot pin`: protect snapshots from deletion."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cw_snapshot.storage.pins import pin
 def pin_command(context: Context, snapshots: tuple[str, ...]) -> None:
     """Pin snapshots: `repo prune` keeps them whatever its rules say, and `rm` refuses to delete them.
 
-    SNAP is an id or a unique beginning of one, a name, or latest:JOB.
+    SNAP is an id, a unique prefix of one, a name, or latest:JOB.
     """
     repository = context.repository()
     refs = [repository.find(token) for token in snapshots]

@@ -14,7 +14,7 @@ from cw_snapshot.cli.given_path import GivenPath
 @settings_options()
 @click.argument("file", type=GivenPath())
 def check_command(context: Context, file: Path) -> None:
-    """Check the policy FILE. Every mistake is told with its line and its field."""
+    """Check the policy FILE and report every error with its line and field."""
     from cw_snapshot.coordinator.policy.reading import read_policy
 
     document = read_policy(file)

@@ -1,4 +1,4 @@
-"""`cw-snapshot policy`: the group of commands around a policy file."""
+"""`cw-snapshot policy`: commands that work with a policy file."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from cw_snapshot.cli.groups import FileGroup
 
 POLICY_COMMANDS = {
     "check": "check a policy file",
-    "explain": "tell what a policy file means for the jobs that run",
-    "run": "take snapshots as a policy file says",
+    "explain": "show how a policy file applies to the running jobs",
+    "run": "take snapshots according to a policy file",
 }
 
 
 @click.group("policy", cls=FileGroup, summaries=POLICY_COMMANDS, prefix="policy_")
 def policy_command() -> None:
-    """Protect jobs without typing `take`: docs/policy.md has a file to begin with."""
+    """Take snapshots automatically. See docs/policy.md for a starter file."""

@@ -1,4 +1,4 @@
-"""`cw-snapshot policy explain`: tell what a policy file means for the jobs that run."""
+"""`cw-snapshot policy explain`: show how a policy file applies to the running jobs."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
     "picture",
     type=GivenPath(),
     metavar="FILE",
-    help="Also draw what intervals cost, as png, svg or pdf. Needs matplotlib.",
+    help="Also plot the cost of each interval, as png, svg or pdf. Needs matplotlib.",
 )
 @click.argument("file", type=GivenPath())
 def explain_command(context: Context, only: str | None, picture: Path | None, file: Path) -> None:
-    """Tell for each job that runs: its policy, its next ten runs, the interval that `optimal` chose and
-    why, and which snapshots retention would keep and delete now.
+    """Show each running job's policy, its next ten runs, the interval that `optimal` chose and why, and which
+    snapshots retention would keep or delete now.
 
-    Nothing is changed; a runner need not run.
+    Changes nothing and needs no runner.
     """
     from cw_snapshot.coordinator.allocation import Ends
     from cw_snapshot.coordinator.policy import clocks, explain, finding, memory, reading
@@ -57,7 +57,7 @@ def explain_command(context: Context, only: str | None, picture: Path | None, fi
         "policy-explain", {"jobs": [e.to_json() for e in found], "runner": works}, lambda: _print(found)
     )
     if not works:
-        note("no runner works here: nothing is taken before `cw-snapshot policy run FILE`")
+        note("no runner works here: to take snapshots, start `cw-snapshot policy run FILE`")
 
 
 def _print(found: list[Explanation]) -> None:
@@ -69,7 +69,7 @@ def _print(found: list[Explanation]) -> None:
             continue
         click.echo(f"{job.job}: policy {job.policy}{', paused' if job.paused else ''}")
         if job.message:
-            click.echo(f"  what failed last: {job.message}")
+            click.echo(f"  last failure: {job.message}")
         if job.interval:
             click.echo(f"  every {job.interval.seconds / 60:.3g} min: {job.interval.why}")
         if job.runs:
@@ -98,6 +98,6 @@ def _plot(target: Path, found: list[Explanation]) -> None:
 
     measured = {job.job: job.measured for job in found if job.measured is not None}
     if not measured:
-        raise UsageError(what="nothing to draw: no job with `optimal` in its schedule was taken yet")
+        raise UsageError(what="nothing to draw: no job with `optimal` in its schedule has a snapshot yet")
     plot(target, measured)
     note(f"drawn: {target}")

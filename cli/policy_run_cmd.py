@@ -1,4 +1,4 @@
-"""`cw-snapshot policy run`: take snapshots as a policy file says."""
+"""`cw-snapshot policy run`: take snapshots according to a policy file."""
 
 from __future__ import annotations
 
@@ -20,25 +20,26 @@ from cw_snapshot.errors import CwError, ExitCode
     ExitCode.NOT_FOUND,
     ExitCode.INTEGRITY,
     meanings={
-        ExitCode.OK: "ended by SIGTERM or SIGINT; takes under way were given up, their jobs run on",
-        ExitCode.REFUSED: "another runner works with this state directory",
+        ExitCode.OK: "stopped by SIGTERM or SIGINT; running takes were aborted and their jobs keep running",
+        ExitCode.REFUSED: "another runner is using this state directory",
     },
 )
 @settings_options("repository", "threads", "limit_memory")
-@click.option("--metrics", metavar="HOST:PORT", help="Answer Prometheus there.")
+@click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics at this address.")
 @click.option(
     "--metrics-file",
     type=GivenPath(),
     metavar="FILE",
-    help="Write the same for the node exporter; its name ends with .prom.",
+    help="Write metrics to this .prom file for the node exporter.",
 )
 @click.argument("file", type=GivenPath())
 def run_command(context: Context, metrics: str | None, metrics_file: Path | None, file: Path) -> None:
-    """Take snapshots as the policy FILE says, until SIGTERM.
+    """Take snapshots according to the policy FILE, until SIGTERM.
 
-    FILE is read again when it changes, or on SIGHUP; one with a mistake is told, and what was read before
-    goes on to count. On SIGUSR1 (this node will be taken away) every job whose policy has the trigger
-    on_signal is taken at once. What is done is told on stderr; --json has no effect.
+    The runner reloads FILE when it changes or on SIGHUP. If the new file has an error, the runner reports it
+    and keeps the previous policies. SIGUSR1 announces that this node will be preempted: it starts an
+    immediate take of every job whose policy has the on_signal trigger. The log goes to stderr; --json has no
+    effect.
 
     \b
     cw-snapshot policy run /etc/cw-snapshot/policy.yaml
@@ -72,15 +73,15 @@ def run_command(context: Context, metrics: str | None, metrics_file: Path | None
         await Runner(file, around).run()
 
     with only_runner(settings.state_dir):
-        recover_dead_operations()  # who killed the last runner may have killed its takes and guards
+        recover_dead_operations()  # the last runner's takes and guards may have been killed with it
         if metrics is not None:
             note(f"metrics at port {numbers.serve(metrics)}")
         asyncio.run(work())
 
 
 def _try_store(settings: Settings) -> None:
-    """What is wrong with the repository is better told now than at the first take. A store that does not
-    answer may do so by then."""
+    """Report repository problems now rather than at the first take. An unreachable store may be back by
+    then."""
     try:
         open_repository(settings)
     except CwError as error:

@@ -1,4 +1,4 @@
-"""`cw-snapshot repo`: the group of commands that create and look after repositories."""
+"""`cw-snapshot repo`: the group of commands that create and maintain repositories."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from cw_snapshot.cli.groups import FileGroup
 
 REPO_COMMANDS = {
     "init": "create an empty repository",
-    "key": "list, add and remove the keys of an encrypted one",
-    "stats": "what the repository holds, and what is saved by what",
+    "key": "list, add and remove the keys of an encrypted repository",
+    "stats": "show the repository's size and space savings",
     "verify": "check that all snapshots can be read back",
-    "prune": "delete old snapshots by rules, and free what no snapshot needs",
+    "prune": "apply retention rules and free unused data",
     "copy": "copy snapshots into another repository",
     "diff": "show what changed between two snapshots",
-    "export": "write a snapshot as plain images of criu",
-    "repair-index": "make the index anew from the packs",
+    "export": "write a snapshot as plain criu images",
+    "repair-index": "rebuild the index from the packs",
 }
 
 
 @click.group("repo", cls=FileGroup, summaries=REPO_COMMANDS, prefix="repo_")
 def repo_command() -> None:
-    """Create and look after repositories."""
+    """Create and maintain repositories."""

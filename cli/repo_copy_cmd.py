@@ -37,7 +37,7 @@ _file = GivenPath()
 
 
 class TargetKeyNeededError(CwError):
-    """The repository {store}, into which is to be copied, is encrypted, and no key of it was given.
+    """The repository {store} (the copy's target) is encrypted, and no key was given for it.
 
     Fix: name the file that holds its passphrase with --to-passphrase-file, or a key file with --to-key-file.
     """
@@ -47,7 +47,7 @@ class TargetKeyNeededError(CwError):
 
 @dataclass(slots=True)
 class _Outcome:
-    """What became of one snapshot."""
+    """The result of copying one snapshot."""
 
     ref: SnapshotRef
     outcome: str
@@ -70,7 +70,7 @@ class _Outcome:
 def chosen(
     repository: Repository, snapshots: tuple[str, ...], job: str | None, every: bool
 ) -> list[SnapshotRef]:
-    """The snapshots that the command line names, each once, by job and from the oldest to the newest."""
+    """The snapshots named on the command line, without duplicates, by job and oldest first."""
     if bool(snapshots) + (job is not None) + every != 1:
         raise UsageError(what="name snapshots, or one job with --job, or give --all")
     if snapshots:
@@ -82,7 +82,7 @@ def chosen(
 
 
 def _open_target(url: str, passphrase_file: Path | None, key_file: Path | None) -> Repository:
-    """The repository to copy into. The keys of the settings are for the other one."""
+    """Open the target repository. The keys in the settings belong to the source."""
     keys: list[Secret] = [read_passphrase(passphrase_file)] if passphrase_file else []
     keys += [read_key_file(key_file)] if key_file else []
     try:
@@ -94,7 +94,7 @@ def _open_target(url: str, passphrase_file: Path | None, key_file: Path | None) 
 
 
 def _warn_of_name(target: Repository, name: str | None) -> None:
-    """A label that means one snapshot here may mean two there."""
+    """A label that is unique in the source may be ambiguous in the target."""
     if name is None:
         return
     try:
@@ -106,10 +106,10 @@ def _warn_of_name(target: Repository, name: str | None) -> None:
 @command("copy", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository", "threads", "limit_memory")
 @click.option(
-    "--to", "to", metavar="URL", required=True, help="The repository to copy into; `repo init` makes it."
+    "--to", "to", metavar="URL", required=True, help="The target repository; create it with `repo init`."
 )
-@click.option("--to-passphrase-file", type=_file, metavar="FILE", help="File with a passphrase of that one.")
-@click.option("--to-key-file", type=_file, metavar="FILE", help="File that is a key of it.")
+@click.option("--to-passphrase-file", type=_file, metavar="FILE", help="Passphrase file of the target.")
+@click.option("--to-key-file", type=_file, metavar="FILE", help="Key file of the target.")
 @click.option("--job", metavar="JOB", help="All snapshots of a job.")
 @click.option("--all", "every", is_flag=True, help="All snapshots.")
 @click.argument("snapshots", nargs=-1, metavar="[SNAP]...")
@@ -122,11 +122,11 @@ def copy_command(
     every: bool,
     snapshots: tuple[str, ...],
 ) -> int:
-    """Copy snapshots into another repository, with other keys and other chunks.
+    """Copy snapshots into another repository, which has its own keys and chunks.
 
-    A snapshot keeps its id, job, name and time. One that is there already is left alone, so a copy that
-    was cut off is repeated as it was given. Everything is verified when it is read; a damaged snapshot is
-    left out and told at the end.
+    A snapshot keeps its id, job, name and time. Snapshots already in the target are skipped, so you can rerun
+    an interrupted copy unchanged. All data is verified as it is read. Damaged snapshots are skipped and
+    reported at the end.
 
     \b
     cw-snapshot repo copy latest:llama --to s3://bucket/backup
@@ -162,7 +162,7 @@ def copy_command(
                 display.phase(f"{ref.job}/{ref.snapshot} ({number} of {len(refs)})")
                 total = commit.summary.get("take", {}).get("pages", {}).get("seen_bytes", 0)
                 outcomes.append(_Outcome(ref, "copied", copier.copy(commit)))
-            except IntegrityError as error:  # the others may be whole
+            except IntegrityError as error:  # the others may be intact
                 outcomes.append(_Outcome(ref, "failed", WriteStats(), error))
             except CwError as error:
                 done = [o.ref for o in outcomes if o.outcome == "copied"]

@@ -20,7 +20,7 @@ _MOST_FILES = 20
 
 
 def _pair(pair: Pair[str] | Pair[int]) -> str:
-    """`a`, `a -> b`, or which of the two there is."""
+    """`a`, `a -> b`, or whichever of the two exists."""
     first, second = pair
     if first is None:
         return f"+ {second}"
@@ -79,15 +79,15 @@ def _print(first: Commit, second: Commit, found: SnapshotDiff) -> None:
 
 @command("diff", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository", "threads")
-@click.option("--secrets", is_flag=True, help="Show values that look secret too.")
+@click.option("--secrets", is_flag=True, help="Also show values that look secret.")
 @click.argument("first", metavar="SNAP")
 @click.argument("second", metavar="SNAP")
 def diff_command(context: Context, secrets: bool, first: str, second: str) -> None:
     """Show what changed from the first SNAP to the second: processes, memory, mappings, files, environment.
 
-    No memory is read: pages are compared by the chunks that they are in, of 128 KiB on average. What is
-    called equal is equal; of what is called changed, a part may be equal. What forked processes share
-    counts for each of them. Which mappings and variables came and went is in --json.
+    Reads no memory: it compares pages by their chunks, which average 128 KiB. Pages reported as equal are
+    equal, but some reported as changed may be equal too. Memory that forked processes share counts for each
+    of them. --json lists the added and removed mappings and variables.
     """
     repository = context.repository()
     commits = [repository.read_commit(repository.find(token)) for token in (first, second)]

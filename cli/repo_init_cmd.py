@@ -17,15 +17,15 @@ from cw_snapshot.storage.urls import open_backend
     "init",
     ExitCode.NOT_FOUND,
     ExitCode.UNREACHABLE,
-    meanings={ExitCode.NOT_FOUND: "there is no such bucket; it is never created here"},
+    meanings={ExitCode.NOT_FOUND: "no such bucket; this command never creates one"},
 )
 @settings_options("repository")
-@click.option("--encrypt", is_flag=True, help="Encrypt all that is stored; needs a passphrase or a key file.")
+@click.option("--encrypt", is_flag=True, help="Encrypt all stored data; needs a passphrase or a key file.")
 def init_command(context: Context, encrypt: bool) -> None:
     """Create an empty repository. `take` never creates one.
 
-    With --encrypt its first key is the passphrase or key file that is given, or both; without any, a
-    passphrase is asked for. Whoever loses all keys loses all snapshots.
+    With --encrypt, the passphrase or key file you give, or both, become the first keys. If you give neither,
+    the command prompts for a passphrase. If you lose all keys, you lose all snapshots.
     """
     require_root()
     url = repository_url(context.settings)
@@ -38,13 +38,13 @@ def init_command(context: Context, encrypt: bool) -> None:
     document = {"repository": url, "id": repository.config.repository_id, "encrypted": encrypt}
     context.emit("repo-init", document, lambda: click.echo(f"created repository {url}"))
     if encrypt:
-        note("Keep its passphrase or key file elsewhere too: without any key nothing in it can be read.")
+        note("Back up its passphrase or key file: without a key, nothing in it can be read.")
         for path in (context.settings.key_file, context.settings.passphrase_file):
             if path is not None and path.stat().st_mode & 0o077:
                 note(f"warning: others can read {path}; fix: chmod 600 {path}")
     else:
         note(
-            "Memory images hold secrets: whoever reads this repository reads the memory of the jobs in it. "
-            "`repo init --encrypt` makes one that is encrypted."
+            "Memory images hold secrets: anyone who can read this repository can read the memory of its "
+            "jobs. `repo init --encrypt` creates an encrypted one."
         )
     warn_of_conditions(repository)

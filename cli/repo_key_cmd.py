@@ -23,13 +23,13 @@ from cw_snapshot.storage.repository import Repository
 def key_command() -> None:
     """List, add and remove the keys of an encrypted repository.
 
-    Each key is a passphrase or a key file, and opens all of it. To replace one, add the new one, then
-    remove the old one; what is stored stays as it is.
+    Each key is a passphrase or a key file and opens the whole repository. To replace a key, add the new one,
+    then remove the old one. Stored data does not change.
     """
 
 
 def _keyring(repository: Repository) -> tuple[Keyring, bytes]:
-    """The keys of a repository, and what they all hold."""
+    """The keys of a repository, and the master key they wrap."""
     master = repository.config.master
     if master is None:
         raise UsageError(what=f"the repository {repository.backend.location} is not encrypted")
@@ -43,7 +43,7 @@ def _describe(key: StoredKey) -> dict[str, Any]:
 @command("list", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
 def list_command(context: Context) -> int:
-    """List the keys, the oldest first."""
+    """List the keys, oldest first."""
     repository = context.repository()
     keys, problems = _keyring(repository)[0].list()
 
@@ -61,17 +61,17 @@ def list_command(context: Context) -> int:
 @command("add", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
 @click.option("--new-passphrase-file", type=GivenPath(), help="File with the new key's passphrase.")
-@click.option("--new-key-file", type=GivenPath(), help="File that is the new key.")
+@click.option("--new-key-file", type=GivenPath(), help="The new key file.")
 @click.option("--label", default="", help="Who or what it is for.")
 def add_command(
     context: Context, new_passphrase_file: Path | None, new_key_file: Path | None, label: str
 ) -> None:
-    """Add a key. Without a file, its passphrase is asked for.
+    """Add a key. Prompts for a passphrase unless you give a file.
 
     A key file is any file of at least 32 random bytes; `head -c 32 /dev/urandom >FILE` makes one.
     """
     if new_passphrase_file is not None and new_key_file is not None:
-        raise UsageError(what="one key is one file: give --new-passphrase-file or --new-key-file")
+        raise UsageError(what="add one key at a time: give --new-passphrase-file or --new-key-file")
     if len(label) > LONGEST_LABEL or not label.isprintable():
         raise UsageError(what=f"a label has at most {LONGEST_LABEL} printable characters")
     keyring, master = _keyring(context.repository())
@@ -82,7 +82,7 @@ def add_command(
         secret = read_passphrase(new_passphrase_file)
     else:
         secret = ask_new_passphrase("--new-passphrase-file or --new-key-file")
-    known = keyring.opened_by(secret)  # twice, it would open the repository when one of them is removed
+    known = keyring.opened_by(secret)  # a duplicate would still work after one copy is removed
     key_id = known or keyring.add(master, secret, label)
     said = f"it is key {key_id} already" if known else f"added key {key_id}"
     context.emit("repo-key-add", {"id": key_id}, lambda: click.echo(said))
@@ -102,10 +102,10 @@ def add_command(
 @settings_options("repository")
 @click.argument("key", metavar="KEY")
 def remove_command(context: Context, key: str) -> None:
-    """Remove KEY, an id that `list` shows, so that its passphrase or file opens the repository no more.
+    """Remove KEY, an id from `list`, so that its passphrase or file no longer opens the repository.
 
-    The key by which the repository is opened now stays: so there is always one left that somebody has.
-    Who had KEY could have kept what it opens: see docs/repository.md.
+    You can't remove the key that this command uses, so a working key always remains. Anyone who held KEY may
+    have kept what it unlocks: see docs/repository.md.
     """
     repository = context.repository()
     _keyring(repository)[0].remove(key, repository.opened_by)

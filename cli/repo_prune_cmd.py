@@ -1,4 +1,4 @@
-"""`cw-snapshot repo prune`: delete old snapshots by rules, and free what no snapshot needs."""
+"""`cw-snapshot repo prune`: apply retention rules and free unused data."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _RULES = {
 def _rule_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """`--keep-last` to `--keep-within`."""
     function = click.option(
-        "--keep-within", metavar="DURATION", help="Keep what is at most 7d, 36h, ... older than the newest."
+        "--keep-within", metavar="DURATION", help="Keep snapshots at most 7d, 36h, ... older than the newest."
     )(function)
     for name, what in reversed(_RULES.items()):
         function = click.option(
@@ -52,7 +52,7 @@ def _policy(counts: dict[str, int], within: str | None, zone: str) -> RetentionP
         where = ZoneInfo(zone)
     except (ZoneInfoNotFoundError, ValueError, OSError) as error:
         raise UsageError(
-            what=f"--time-zone {zone!r} is not known here; it is a name such as Europe/Berlin"
+            what=f"--time-zone {zone!r} is not known here; use a name such as Europe/Berlin"
         ) from error
     return RetentionPolicy(
         **counts, within=None if within is None else _duration(within, "--keep-within", parse_age), zone=where
@@ -81,25 +81,25 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
         click.echo(f"{size_text(waiting)} condemned earlier, and not due yet")
     if result.plan.fresh_bytes:
         click.echo(
-            f"{size_text(result.plan.fresh_bytes)} too new to be condemned: no snapshot needs it, but a take "
-            "that runs may; a later prune looks again"
+            f"{size_text(result.plan.fresh_bytes)} too new to be condemned: no snapshot needs it, but a "
+            "running take may; a later prune checks again"
         )
     if result.condemned or waiting:
-        click.echo("what is condemned is freed by a prune after its grace")
+        click.echo("a prune after the grace period frees condemned data")
 
 
 @command("prune", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository", "threads")
 @_rule_options
-@click.option("--time-zone", metavar="ZONE", default="UTC", help="Where hours and days begin (UTC).")
-@click.option("--job", metavar="JOB", help="The rules are for this job alone; without it for each job.")
-@click.option("--dry-run", is_flag=True, help="Only tell what would be done.")
+@click.option("--time-zone", metavar="ZONE", default="UTC", help="Time zone for the rules (UTC).")
+@click.option("--job", metavar="JOB", help="Apply the rules to this job only (default: each job).")
+@click.option("--dry-run", is_flag=True, help="Only show what would be done.")
 @click.option("--grace", metavar="DURATION", default="24h", help="Time between condemning and freeing (24h).")
 @click.option(
     "--max-unused",
     metavar="SHARE",
     default="10%",
-    help="Copy what is needed out of packs with more garbage (10%).",
+    help="Repack packs with more garbage than this (10%).",
 )
 @click.option("--alone", is_flag=True, help="Nothing else uses the repository: any --grace is safe, even 0.")
 def prune_command(
@@ -113,15 +113,15 @@ def prune_command(
     alone: bool,
     **counts: int,
 ) -> int:
-    """Delete old snapshots by rules, and free what no snapshot needs.
+    """Delete old snapshots according to retention rules, and free data that no snapshot needs.
 
     Without a --keep rule no snapshot is deleted. A snapshot stays if any rule keeps it, if it is pinned,
     or if it is the newest of its job.
 
-    Space is freed in two steps, so that takes and restores can run at the same time: what is not needed is
-    condemned, and a prune that runs a --grace later frees it. Run it regularly. A take that lasts longer
-    than the grace may lose its snapshot; the job is never harmed. To free space at once, make sure that
-    nothing else uses the repository, and run `repo prune --alone --grace 0`.
+    Space is freed in two steps, so that takes and restores can run at the same time: one prune condemns
+    unused data, and a prune at least --grace later frees it. Run it regularly. A take that outlasts the grace
+    period may lose its snapshot; the job is never harmed. To free space at once, make sure that nothing else
+    uses the repository, and run `repo prune --alone --grace 0`.
     """
     options = PruneOptions(
         policy=_policy({name: counts[f"keep_{name}"] for name in _RULES}, keep_within, time_zone),
@@ -133,7 +133,7 @@ def prune_command(
         threads=context.settings.threads,
     )
     if job is not None and options.policy.empty:
-        raise UsageError(what="--job is for the rules: give at least one --keep rule, too")
+        raise UsageError(what="--job only limits the rules: give at least one --keep rule")
     repository = context.repository()
     if job is not None and not repository.list_snapshots(job):
         raise SnapshotNotFoundError(token=f"latest:{job}")
@@ -169,7 +169,7 @@ def prune_command(
     if result.full:
         note(f"{result.full.message} Not everything could be condemned or copied: prune again")
     if result.interrupted:
-        note("another prune is at work; the next one frees the rest")
+        note("another prune is running; the next one frees the rest")
     for problem in result.problems:
         note(f"not copied: {problem.message}")
     for fix in dict.fromkeys(problem.fix for problem in result.problems):

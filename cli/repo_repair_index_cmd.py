@@ -1,4 +1,4 @@
-"""`cw-snapshot repo repair-index`: an index from the packs' own footers."""
+"""`cw-snapshot repo repair-index`: rebuild the index from the pack footers."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from cw_snapshot.storage.rebuild import rebuild_index
 @command("repair-index", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
 def repair_index_command(context: Context) -> int:
-    """Make the index anew from the packs, and delete its damaged parts.
+    """Rebuild the index from the packs and delete its damaged parts.
 
-    May be interrupted and repeated, and may run beside a take.
+    Safe to interrupt, to repeat, and to run during a take.
     """
     result = rebuild_index(context.repository())
     document = {

@@ -1,4 +1,4 @@
-"""`cw-snapshot repo stats`: what the repository holds, and what is saved by what."""
+"""`cw-snapshot repo stats`: show the repository's size and space savings."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ def _row(job: str, usage: Usage) -> tuple[str, ...]:
 @command("stats", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository", "threads")
 def stats_command(context: Context) -> int:
-    """Tell what the repository holds, how much space it saves, and by what.
+    """Show what the repository holds and where it saves space.
 
-    Each percentage is of what the line before left. What several jobs have in common is in the row of
-    each. `repo prune` frees garbage; takes that still run have some, too.
+    Each percentage refers to what remains after the previous line. Data that several jobs share counts in
+    each job's row. `repo prune` frees garbage; running takes also account for some.
     """
     stats = measure(context.repository(), threads=context.settings.threads)
     document = {

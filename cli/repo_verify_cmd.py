@@ -30,27 +30,27 @@ def _print(result: RepositoryVerifyResult, *, marked: bool, everything: bool) ->
 @click.option(
     "--seed",
     type=click.IntRange(min=0),
-    help="Read the same share of the chunks as another run with this seed; without it, any.",
+    help="The same seed selects the same chunks (default: random).",
 )
 @click.option(
     "--mark",
     is_flag=True,
-    help="Mark damaged snapshots, and have takes store anew what is in damaged packs.",
+    help="Mark damaged snapshots, and make takes store the data of damaged packs again.",
 )
 def verify_command(
     context: Context, read_data: bool, sample: str | None, seed: int | None, mark: bool
 ) -> int:
-    """Check that everything is there that the snapshots need, and that packs and indexes agree.
+    """Check that all data the snapshots need exists, and that packs and indexes agree.
 
-    Chunks are read back only with --read-data or --sample, each once, however many snapshots share it.
-    Everything that is wrong is listed, and which snapshots it harms. `verify SNAP` checks one snapshot.
+    Only --read-data and --sample read chunks back. They read each chunk once, however many snapshots share
+    it. The output lists every problem and the snapshots it affects. `verify SNAP` checks one snapshot.
 
-    With --mark, resume-or-run and retention don't count on damaged snapshots, and takes not on damaged packs.
-    A take that stores the same pages again mends older snapshots, too; `verify SNAP --mark` then takes the
-    mark away.
+    With --mark, resume-or-run and retention stop relying on damaged snapshots, and takes stop relying on
+    damaged packs. A take that stores the same pages again also repairs older snapshots; `verify SNAP --mark`
+    then clears the mark.
     """
     if read_data and sample is not None:
-        raise UsageError(what="--read-data reads all; --sample a part of it: give one of them")
+        raise UsageError(what="--read-data reads everything and --sample only a part: give one of them")
     share = 1.0 if read_data else parse_share(sample) if sample is not None else 0.0
     repository = context.repository()
     result = verify_repository(

@@ -23,19 +23,19 @@ from cw_snapshot.errors import ExitCode, UsageError
     },
 )
 @settings_options("repository")
-@click.option("--output", metavar="FILE|-", help="Where to; a folder, or - for stdout (this folder).")
+@click.option("--output", metavar="FILE|-", help="File, folder, or - for stdout (default: this folder).")
 @click.option("--force", is_flag=True, help="Replace the file if it exists.")
 @click.argument("operation", metavar="OP")
 def report_command(context: Context, output: str | None, force: bool, operation: str) -> None:
-    """Bundle what is known of a take or restore for a bug report: cw-snapshot-report-OP.tar.gz.
+    """Bundle the diagnostics of a take or restore for a bug report: cw-snapshot-report-OP.tar.gz.
 
-    OP is the id of an operation or a unique beginning of one, `latest`, or `latest:JOB`. It may have
-    succeeded, failed or died, or be under way. Values that look secret are hidden; what is inside, and
-    how much was hidden, is told on stderr and in the bundle's README.txt. Nothing is sent anywhere.
+    OP is an operation id, a unique prefix of one, `latest`, or `latest:JOB`. The operation may have
+    succeeded, failed or died, or may still be running. Values that look secret are hidden. Both stderr and
+    the bundle's README.txt list the contents and how much was hidden. Nothing is sent anywhere.
     """
     context.store()
     if output == "-" and context.json:
-        raise UsageError(what="with --output - the bundle is on stdout, where --json would be")
+        raise UsageError(what="--output - and --json both need stdout; give only one")
     folder = find_operation(context.settings.state_dir, operation)
     target = absolute(output or ".")
     if target.is_dir():

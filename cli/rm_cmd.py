@@ -19,13 +19,13 @@ from cw_snapshot.storage.pins import list_pins, unpin
     meanings={ExitCode.REFUSED: "a snapshot is pinned; none was deleted"},
 )
 @settings_options("repository")
-@click.option("--force", is_flag=True, help="Also those that are pinned.")
+@click.option("--force", is_flag=True, help="Also delete pinned snapshots.")
 @click.argument("snapshots", nargs=-1, required=True, metavar="SNAP...")
 def rm_command(context: Context, force: bool, snapshots: tuple[str, ...]) -> None:
-    """Delete snapshots. SNAP is an id or a unique beginning of one, a name, or latest:JOB.
+    """Delete snapshots. SNAP is an id, a unique prefix of one, a name, or latest:JOB.
 
-    All are looked up before the first is deleted. What they stored stays in the repository until
-    `repo prune` frees it.
+    All names are resolved before anything is deleted. The data stays in the repository until `repo prune`
+    frees it.
     """
     repository = context.repository()
     names: list[str] = []
@@ -33,8 +33,8 @@ def rm_command(context: Context, force: bool, snapshots: tuple[str, ...]) -> Non
     for token, ref in found.items():
         if token.startswith("latest:") and (last := repository.history(ref.job)[-1]) != ref:
             raise UsageError(
-                what=f"{token} is {ref.snapshot}, the newest good one, and not {last.snapshot}: name the one "
-                "that is to go by its id"
+                what=f"{token} is {ref.snapshot}, the newest good one, and not {last.snapshot}: name the "
+                "one to delete by its id"
             )
     refs = list(dict.fromkeys(found.values()))
     pinned = list_pins(repository)

@@ -64,7 +64,7 @@ def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> Non
 
 
 def _hide_net_key(tree: Mapping[str, Any]) -> None:
-    """Even with --secrets: nobody needs to read it, and the job may still run."""
+    """Hide the key even with --secrets: nobody needs to read it, and the job may still be running."""
     for process in tree["processes"]:
         for index, variable in enumerate(process.get("environment", [])):
             if variable.startswith(f"{NET_KEY}="):
@@ -73,8 +73,8 @@ def _hide_net_key(tree: Mapping[str, Any]) -> None:
 
 @command("show", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
-@click.option("--environment", is_flag=True, help="Also the environment of the job's root.")
-@click.option("--secrets", is_flag=True, help="Show values that look secret too.")
+@click.option("--environment", is_flag=True, help="Also show the environment of the job's root process.")
+@click.option("--secrets", is_flag=True, help="Also show values that look secret.")
 @click.argument("snapshot", metavar="SNAP")
 def show_command(context: Context, environment: bool, secrets: bool, snapshot: str) -> None:
     """Show what is in SNAP: processes, memory, files and sockets.

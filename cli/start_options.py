@@ -20,18 +20,18 @@ from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
 
 _OPTIONS = (
-    click.option("--job-id", required=True, help="The job's name; its snapshots are found by it."),
+    click.option("--job-id", required=True, help="The job's name, used to find its snapshots."),
     click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", help="A label; may be repeated."),
     click.option(
         "--nproc-per-node",
         type=click.IntRange(1, 4096),
-        help="Start so many ranks with RANK, LOCAL_RANK and WORLD_SIZE set.",
+        help="Start this many ranks with RANK, LOCAL_RANK and WORLD_SIZE set.",
     ),
     click.option(
         "--nodes",
         type=NodeNames(),
         metavar="A,B",
-        help="On these nodes of the cluster, one tree on each, in this order.",
+        help="Run on these cluster nodes, one tree on each, in this order.",
     ),
     click.option("--user", help="Run the job as this user."),
     click.option(
@@ -44,15 +44,15 @@ _OPTIONS = (
     click.option(
         "--gpu",
         is_flag=True,
-        help="The job uses NVIDIA GPUs: set what its snapshots need in its environment, where it is unset. "
-        "See docs/gpu.md.",
+        help="The job uses NVIDIA GPUs: set the environment variables that its snapshots need, unless "
+        "already set. See docs/gpu.md.",
     ),
     click.argument("cmd", nargs=-1, required=True, type=click.UNPROCESSED),
 )
 
 
 def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """They arrive in the command as a :class:`StartRequest` and `nodes`."""
+    """Add the options. The command receives them as a :class:`StartRequest` and `nodes`."""
 
     @wraps(function)
     def with_request(
@@ -90,7 +90,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def parse_labels(texts: tuple[str, ...]) -> dict[str, str]:
-    """`k=v` each."""
+    """Parse labels of the form `k=v`."""
     labels = {}
     for text in texts:
         key, equals, value = text.partition("=")
@@ -101,17 +101,17 @@ def parse_labels(texts: tuple[str, ...]) -> dict[str, str]:
 
 
 def tell_start(request: StartRequest, *, on_nodes: bool) -> None:
-    """Say what a job on GPUs is started with, and which variables and input a job does not get."""
+    """Report the variables set for a GPU job, and the variables and input that a job does not get."""
     if dropped := withheld(caller_environment(), request.pass_env):
         note(
-            f"note: job {request.job} does not get {', '.join(dropped)}, which may open the store of "
-            "snapshots. If it needs them, give --pass-env NAME or --pass-env 'AWS_*'"
+            f"note: job {request.job} does not get {', '.join(dropped)}, which may open the snapshot "
+            "store. If it needs them, give --pass-env NAME or --pass-env 'AWS_*'"
         )
     if request.gpu and (added := for_snapshots(request.job, 0, caller_environment())):
         note("set for snapshots of its GPUs: " + " ".join(f"{name}={value}" for name, value in added.items()))
     lost = f"{request.stdin.file}, which the nodes may not have" if request.stdin.file else ""
     if lost := request.stdin.lost or (lost if on_nodes else ""):
         note(
-            f"warning: job {request.job} does not get the input of this command ({lost}); its own is empty. "
-            "On one node a job gets a file that is given by `< FILE`"
+            f"warning: job {request.job} does not get the input of this command ({lost}); its stdin is "
+            "empty. On one node, you can pass a file with `< FILE`"
         )

@@ -1,4 +1,4 @@
-"""`cw-snapshot status`: what takes and restores run, and what came of the last ones."""
+"""`cw-snapshot status`: list running takes and restores, and the outcomes of recent ones."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from cw_snapshot.coordinator.records.operation_records import (
 from cw_snapshot.coordinator.records.requester import who_text
 
 _RECENT = 10
-"""Operations that have ended and are shown without --all."""
+"""How many finished operations to show without --all."""
 _LONGEST_NODES = 24
 _HEADS = ("OPERATION", "JOB", "NODES", "STATE", "PHASE", "DONE", "BEGUN", "TOOK", "BY", "WHAT CAME OF IT")
 Summary = Mapping[str, Any]
 
 
 def shown(operations: Sequence[Summary], *, everything: bool) -> list[Summary]:
-    """Those that run, and the newest of the others.
+    """The running operations and the newest finished ones.
 
-    :param operations: from the oldest to the newest.
+    :param operations: oldest first.
     """
     if everything:
         return list(operations)
@@ -41,7 +41,7 @@ def shown(operations: Sequence[Summary], *, everything: bool) -> list[Summary]:
 
 
 def took_text(begun: str, ended: str | None, now: datetime) -> str:
-    """From its begin to its end, or until now."""
+    """The operation's duration, or its elapsed time so far."""
     try:
         until = datetime.fromisoformat(ended) if ended else now
         seconds = max(0, round((until - datetime.fromisoformat(begun)).total_seconds()))
@@ -95,7 +95,7 @@ def _of_nodes(operation: Summary) -> str:
 
 
 def _found(state_dir: Path, job: str | None) -> list[Summary]:
-    """From the oldest to the newest; a node's part only where the record of the whole is not."""
+    """The operations, oldest first. A node's part appears only if the main record is missing."""
     folders = by_age(state_dir)
     names = {folder.name for folder in folders}
     found = [
@@ -108,14 +108,14 @@ def _found(state_dir: Path, job: str | None) -> list[Summary]:
 
 @command("status")
 @settings_options()
-@click.option("--all", "-a", "everything", is_flag=True, help="All that are kept, not only the newest.")
+@click.option("--all", "-a", "everything", is_flag=True, help="Show all records, not only the newest.")
 @click.argument("job", required=False)
 def status_command(context: Context, job: str | None, everything: bool) -> None:
-    """List takes and restores, or only those of JOB: what runs, with phase and progress, and the last ones
-    with outcome.
+    """List all takes and restores, or only those of JOB. Running ones show their phase and progress, recent
+    ones their outcome.
 
-    STATE is `running`, `ok`, the code of the error with its exit status, `died` when the command ended
-    without a word, or `elsewhere` when it was begun on another machine and has not ended.
+    STATE is `running`, `ok`, an error code with its exit status, `died` if the command exited without
+    recording an outcome, or `elsewhere` if it started on another machine and has not ended.
     """
     context.store()
     operations = shown(_found(context.settings.state_dir, job), everything=everything)
@@ -129,4 +129,4 @@ def status_command(context: Context, job: str | None, everything: bool) -> None:
 
     context.answer("status", {"operations": operations}, text)
     if not context.json and any(operation["standing"] == DIED for operation in operations):
-        note("note: where a command has died, `cw-snapshot doctor` tells what it has left")
+        note("note: if a command died, `cw-snapshot doctor` shows what it left behind")

@@ -1,7 +1,7 @@
-"""stdout and stderr of a command: what can't be written to them changes nothing of its work.
+"""A command's stdout and stderr: write errors never affect its work.
 
-A full disk, a reader that has gone or a terminal that was closed would otherwise raise wherever a command
-prints: between a restored job and its report, or while a job is stopped.
+A full disk, a broken pipe or a closed terminal would otherwise raise wherever a command prints: between a
+restored job and its report, or while a job is stopped.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from cw_snapshot.errors import CwError
 
 
 class OutputLostError(CwError):
-    """The output could not be written: {why}. Nothing else was to be done.
+    """The output could not be written: {why}. The command had no other work to do.
 
-    Fix: give it another place, or make room, and run the command again.
+    Fix: redirect the output or free some space, then run the command again.
     """
 
 
 class _Sink(io.FileIO):
-    """A descriptor that takes everything: the first error is kept, and what follows it goes nowhere."""
+    """A descriptor whose writes never fail: it keeps the first error and discards later output."""
 
     failure: OSError | None = None
 
@@ -33,7 +33,7 @@ class _Sink(io.FileIO):
             try:
                 if (written := super().write(data)) is not None:
                     return written
-                # Whoever shares the pipe or terminal with us made it non-blocking, and it is full.
+                # Another process made the shared pipe or terminal non-blocking, and it is full.
                 waiting = select.poll()
                 waiting.register(self, select.POLLOUT)
                 waiting.poll()
@@ -44,34 +44,34 @@ class _Sink(io.FileIO):
 
 @dataclass(slots=True)
 class Output:
-    """What becomes of what a command prints on stdout."""
+    """The state of a command's stdout."""
 
     sink: _Sink
     reports: bool = False
-    """It only reports what the exit status tells too. Else it is all that was wanted."""
+    """True if the output only confirms the exit status; False if it is the command's whole purpose."""
     as_json: bool | None = None
     """Whether the command was asked for JSON; None: it could not be parsed."""
 
     def end(self) -> OSError | None:
-        """Write what is still held; what a thread prints from now on goes nowhere.
+        """Flush buffered output, and discard anything that threads print later.
 
         :returns: why output was lost; None when all was written, or its reader wanted no more.
         """
         sys.stdout.flush()
         failure = self.sink.failure
         self.sink.failure = failure or OSError(errno.EPIPE, "the command has ended")
-        sys.stdout.flush()  # a thread that just printed has ended that, too: Python's end would fail on it
+        sys.stdout.flush()  # also waits for a printing thread, which would break Python's shutdown
         return None if failure is None or failure.errno == errno.EPIPE else failure
 
 
 def nobody_reads() -> bool:
-    """Whether what is printed goes nowhere any more: for what would print without an end."""
+    """Whether output is being discarded, so that a command that prints forever can stop."""
     raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
     return isinstance(raw, _Sink) and raw.failure is not None
 
 
 def make_streams_safe() -> Output:
-    """From now on printing raises no OSError, and no character is one that can't be printed."""
+    """Make printing safe: it raises no OSError and accepts every character."""
     output = Output(_Sink(1, "w", closefd=False))
     sys.stdout = _text(output.sink, sys.stdout)
     sys.stderr = _text(_Sink(2, "w", closefd=False), sys.stderr, each_line=True)

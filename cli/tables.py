@@ -9,11 +9,11 @@ from collections.abc import Sequence
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 
 _LEAST_LAST = 8
-"""Characters of a last column that tell something."""
+"""The smallest useful width of the last column, in characters."""
 
 
 def size_text(count: float) -> str:
-    """Bytes as a person reads them."""
+    """Format a byte count for people."""
     for unit in _UNITS:
         if count < 1024 or unit == _UNITS[-1]:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
@@ -22,18 +22,18 @@ def size_text(count: float) -> str:
 
 
 def printable(text: str) -> str:
-    """A text without control characters: what a job is called must not steer a terminal."""
+    """The text without control characters: a job's name must not control the terminal."""
     return "".join(c if c.isprintable() else " " if c == "\t" else "?" for c in text)
 
 
 def cut(text: str, longest: int) -> str:
-    """At most so many characters."""
+    """Truncate the text to the given number of characters."""
     return text if len(text) <= longest else text[: longest - 3] + "..."
 
 
 def print_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """A table on stdout. On a terminal the last column is cut if that makes the lines fit; nothing else is
-    ever cut."""
+    """Print a table on stdout. On a terminal, truncate the last column if that makes the lines fit; never
+    truncate anything else."""
     rows = [heads, *([printable(cell) for cell in row] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     room = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0

@@ -13,9 +13,9 @@ from cw_snapshot.storage.pins import unpin
 @settings_options("repository")
 @click.argument("snapshots", nargs=-1, required=True, metavar="SNAP...")
 def unpin_command(context: Context, snapshots: tuple[str, ...]) -> None:
-    """Take pins away. It is no error if a snapshot has none.
+    """Unpin snapshots. It is not an error if a snapshot is not pinned.
 
-    SNAP is an id or a unique beginning of one, a name, or latest:JOB.
+    SNAP is an id, a unique prefix of one, a name, or latest:JOB.
     """
     repository = context.repository()
     refs = [repository.find(token) for token in snapshots]

@@ -24,7 +24,7 @@ _DAMAGED_DATA = (ChunkDamagedError, PackDamagedError, ObjectMissingError, Object
 
 
 def parse_share(text: str, flag: str = "--sample", *, least: float = 1e-9) -> float:
-    """`5%` or `0.05` as a part of one."""
+    """Parse `5%` or `0.05` as a fraction."""
     try:
         share = float(text.removesuffix("%")) / (100 if text.endswith("%") else 1)
     except ValueError:
@@ -35,12 +35,12 @@ def parse_share(text: str, flag: str = "--sample", *, least: float = 1e-9) -> fl
 
 
 def any_seed() -> int:
-    """Another one each time: whoever reads a part every night has read everything one day."""
+    """A new seed each time, so that nightly samples eventually cover everything."""
     return secrets.randbits(32)
 
 
 def _fix_after_verify(problem: CwError, *, marked: bool, everything: bool) -> str:
-    """Damage found by other commands sends people to a verification. This is the step after that."""
+    """The advice after a verification. Other commands that find damage advise verifying first."""
     if not isinstance(problem, _DAMAGED_DATA) and type(problem) is not IntegrityError:
         return problem.fix
     if not marked:
@@ -49,14 +49,14 @@ def _fix_after_verify(problem: CwError, *, marked: bool, everything: bool) -> st
             "from relying on damaged packs; until then restore a sound snapshot."
         )
     return (
-        "take a new snapshot if the job still runs: it relies on nothing that was found damaged, and mends "
-        "older ones as far as the job still has the same pages. Otherwise restore a sound snapshot; "
+        "take a new snapshot if the job still runs: it relies on nothing that was found damaged, and "
+        "repairs older ones where the job still has the same pages. Otherwise restore a sound snapshot; "
         "`cw-snapshot rm` deletes damaged ones."
     ) + ("" if everything else " `cw-snapshot repo verify --read-data --mark` checks everything else.")
 
 
 def print_problems(problems: Sequence[CwError], *, marked: bool, everything: bool = False) -> None:
-    """What is wrong, and once each what helps.
+    """Print the problems, and each distinct fix once.
 
     :param marked: the command was given --mark.
     :param everything: it has read all data of the repository.
@@ -84,19 +84,19 @@ def _print(result: VerifyResult, *, marked: bool) -> None:
 @click.option(
     "--seed",
     type=click.IntRange(min=0),
-    help="Read the same share of the chunks as another run with this seed; without it, any.",
+    help="The same seed selects the same chunks (default: random).",
 )
 @click.option(
     "--mark",
     is_flag=True,
-    help="Mark it if it is damaged: resume-or-run and retention then don't count on it, and takes not on the "
-    "damaged packs.",
+    help="Mark it if damaged. Then resume-or-run and retention stop relying on it, and takes stop "
+    "relying on the damaged packs.",
 )
 @click.argument("snapshot", metavar="SNAP")
 def verify_command(context: Context, sample: str, seed: int | None, mark: bool, snapshot: str) -> int:
-    """Check that SNAP is complete, and read its chunks back and compare them with their hashes.
+    """Check that SNAP is complete and that its chunks match their hashes.
 
-    Everything that is wrong is listed. Restore verifies what it reads in any case.
+    Lists every problem. A restore always verifies what it reads.
     """
     repository = context.repository()
     result = verify_snapshot(

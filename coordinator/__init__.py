@@ -1,1 +1,1 @@
-"""The job: take, restore, state and settings. The only room that will talk to other nodes."""
+"""The job: take, restore, state and settings. The only room that talks to other nodes."""

@@ -1,4 +1,4 @@
-"""What Slurm says of the allocation in which a command runs: whose it is, when it ends, and with whom."""
+"""What Slurm reports about a command's allocation: its job, its end time and its step daemon."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ _LABELS = {
     "slurm.account": "SLURM_JOB_ACCOUNT",
     "slurm.user": "SLURM_JOB_USER",
 }
-"""Labels that a job in an allocation gets by itself, besides its number."""
+"""Labels that a job in an allocation gets automatically, besides its number."""
 _ANSWER_SECONDS = 10.0
 _PATIENCE = 0.1
-"""An allocation is asked for again after this share of the time that it is known to have left: its limit may
-be changed, and the controller of thousands of nodes must not be asked all the time."""
+"""Query an allocation again after this fraction of its remaining time. Its limit may change, but the
+controller of thousands of nodes must not be polled constantly."""
 _SOONEST, _LATEST = 60.0, 3600.0
 
 
 def allocation_end(environment: Mapping[str, str]) -> float | None:
-    """Seconds since 1970, or None where nobody tells.
+    """When the allocation ends, in seconds since 1970; None if unknown.
 
-    Slurm tells it as SLURM_JOB_END_TIME, of the allocation in which a command was started: that of a
-    restored process is of the allocation in which its job was first started. Slurm 22.05 does not tell it.
+    Slurm sets SLURM_JOB_END_TIME for the allocation in which a command starts, so a restored process still
+    has the value of its job's first allocation. Slurm 22.05 does not set it.
     """
     try:
         return float(int(environment["SLURM_JOB_END_TIME"])) or None
@@ -38,8 +38,8 @@ def allocation_end(environment: Mapping[str, str]) -> float | None:
 
 
 def labels_here(given: Mapping[str, str], environment: Mapping[str, str]) -> dict[str, str]:
-    """Labels of a job that is started or restored here: those given, without what an earlier allocation has
-    left, and those of this one."""
+    """Labels for a job started or restored here: the given ones, with this allocation's labels replacing
+    those of an earlier one."""
     ours = {label: environment[name] for label, name in _LABELS.items() if environment.get(name)}
     if number := _number(environment):
         ours[JOB] = number
@@ -47,22 +47,22 @@ def labels_here(given: Mapping[str, str], environment: Mapping[str, str]) -> dic
 
 
 def _number(environment: Mapping[str, str]) -> str | None:
-    """By which Slurm's commands know a job. One task of an array has the number of the whole array as its
-    SLURM_JOB_ID: `scontrol requeue` of that would end all the others."""
+    """The id that Slurm's commands use for a job. One task of an array has the number of the whole array
+    as its SLURM_JOB_ID: `scontrol requeue` of that would kill all the others."""
     array, task = environment.get("SLURM_ARRAY_JOB_ID"), environment.get("SLURM_ARRAY_TASK_ID")
     return f"{array}_{task}" if array and task else environment.get("SLURM_JOB_ID")
 
 
 def started_again(environment: Mapping[str, str]) -> bool:
-    """Whether Slurm had started this very job before: then its earlier allocation is over."""
+    """Whether Slurm has started this same job before, which means that its earlier allocation is over."""
     return environment.get("SLURM_RESTART_COUNT", "0") != "0"
 
 
 def step_daemon() -> int | None:
     """Pid of the slurmstepd below which we run; None outside of Slurm.
 
-    It ends when all of its step is over that Slurm knows of. The tree of a job is nobody's child and in no
-    group of the step, so that Slurm finds it only by cgroups (ProctrackType=proctrack/cgroup).
+    It exits once all the step's processes that Slurm tracks have exited. A job's tree is detached and in none
+    of the step's process groups, so Slurm finds it only through cgroups (ProctrackType=proctrack/cgroup).
     """
     for ancestor in procfs.ancestors(os.getpid()):
         with suppress(procfs.ProcessGoneError):
@@ -74,7 +74,7 @@ def step_daemon() -> int | None:
 def ask_for_end(job: str) -> float | None:
     """When the allocation of a Slurm job ends.
 
-    :return: seconds since 1970, infinite without a time limit; None where nobody answers.
+    :return: seconds since 1970, infinite without a time limit; None if Slurm does not answer.
     """
     command = ["squeue", "--noheader", f"--jobs={job}", "--format=%e"]
     environment = {**os.environ, "SLURM_TIME_FORMAT": "%s"}
@@ -89,7 +89,7 @@ def ask_for_end(job: str) -> float | None:
 
 
 def requeue(environment: Mapping[str, str]) -> str | None:
-    """Have Slurm queue the batch job again in which we run; returns what went wrong."""
+    """Ask Slurm to requeue the batch job we run in; returns the error, if any."""
     job = _number(environment)
     if job is None:
         return "this is no job of Slurm"
@@ -103,7 +103,7 @@ def requeue(environment: Mapping[str, str]) -> str | None:
 
 
 class Ends:
-    """When allocations end, as Slurm says now: limits are extended, and shortened."""
+    """The current end times of allocations. Slurm may extend or shorten a limit."""
 
     def __init__(
         self, ask: Callable[[str], float | None] = ask_for_end, clock: Callable[[], float] = time.time
@@ -111,13 +111,13 @@ class Ends:
         self._ask = ask
         self._clock = clock
         self._known: dict[str, tuple[float, float | None]] = {}
-        """Of each Slurm job, when to ask again, and what was answered last."""
+        """Per Slurm job: when to ask again, and the last answer."""
 
     def of(self, labels: Mapping[str, str], told: float | None) -> float | None:
-        """When the allocation of a job ends; None where it has no end, or nobody tells.
+        """When a job's allocation ends; None if it has no limit or the limit is unknown.
 
-        :param labels: of the job.
-        :param told: what was known when it was started; counts until Slurm answers.
+        :param labels: the job's labels.
+        :param told: the end time known at the job's start; applies until Slurm answers.
         """
         job = labels.get(JOB)
         if job is None:

@@ -1,4 +1,4 @@
-"""The resource limits of this command: as high as they may be for us, the caller's for its jobs."""
+"""Resource limits: this command raises its own, and its jobs get the caller's."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _LEAST_DESCRIPTORS = 1024
 _callers_soft: int | None = None
-"""The caller's soft limit of descriptors, once it was raised."""
+"""The caller's soft descriptor limit, saved when we raise it."""
 _callers_core: int | None = None
-"""The caller's soft limit of core dumps, once it was lowered."""
+"""The caller's soft core dump limit, saved when we lower it."""
 _NO_CORE = 1
 """Bytes. Unlike 0, this also stops dumps that core_pattern pipes to a program (fs/coredump.c)."""
 _PR_SET_DUMPABLE = 4
@@ -33,7 +33,7 @@ class LimitsTooLowError(CwError):
 
 
 def raise_descriptor_limit() -> None:
-    """Raise the soft limit of descriptors to the hard one: every process of a job takes some."""
+    """Raise the soft descriptor limit to the hard one: we need a few for each process of a job."""
     global _callers_soft
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
@@ -55,13 +55,13 @@ def forbid_core_dumps() -> None:
 
 @contextmanager
 def callers_limits() -> Iterator[None]:
-    """Within, processes are started with the soft limits that the caller gave us."""
+    """Processes started in this context get the caller's soft limits."""
     with _STARTING, _soft_limit(resource.RLIMIT_NOFILE, _callers_soft), callers_core_limit():
         yield
 
 
 def callers_core_limit() -> AbstractContextManager[None]:
-    """Within, processes are started with the caller's limit of core dumps. This one still leaves none."""
+    """Processes started in this context get the caller's core dump limit. We still dump no core."""
     return _soft_limit(resource.RLIMIT_CORE, _callers_core)
 
 
@@ -79,7 +79,7 @@ def _soft_limit(kind: int, value: int | None) -> Iterator[None]:
 
 
 def refuse_low_limits() -> None:
-    """:raises LimitsTooLowError: a take or restore might fail in its middle."""
+    """:raises LimitsTooLowError: a take or restore might fail partway through."""
     low = []
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard < _LEAST_DESCRIPTORS:

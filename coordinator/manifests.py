@@ -13,7 +13,7 @@ from cw_snapshot.storage.repository import Repository
 
 
 def open_tree(repository: Repository, ref: ManifestRef, *, index: ChunkIndex | None = None) -> TreeReader:
-    """A reader of a tree whose metadata has the right form.
+    """Open a reader for a tree and validate its metadata.
 
     :param index: as for `TreeReader`.
     :raises UnsupportedFormatError: a newer version has written it.

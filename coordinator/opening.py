@@ -1,4 +1,4 @@
-"""Opening the repository that the settings name, with the keys that they and the environment give.
+"""Opening the configured repository with the keys from the settings and the environment.
 
 A passphrase comes from a file or the environment, never from a command line, which every user of the
 machine can read.
@@ -20,11 +20,11 @@ from cw_snapshot.storage.repository import Repository
 VARIABLE = "CW_SNAPSHOT_PASSPHRASE"
 """Holds a passphrase itself."""
 _LARGEST = 1 << 20
-"""Bytes of a file that can hold a key."""
+"""Maximum size of a key file, in bytes."""
 
 
 class BadKeyFileError(CwError):
-    """The {kind} can't be taken from {path}: {why}.
+    """The {kind} can't be read from {path}: {why}.
 
     Fix: name a readable file; `head -c 32 /dev/urandom >FILE` makes a new key file.
     """
@@ -33,12 +33,12 @@ class BadKeyFileError(CwError):
 
 
 def read_passphrase(path: Path) -> Passphrase:
-    """The passphrase in a file, without the line end behind it."""
+    """The passphrase in a file, without the trailing newline."""
     return Passphrase(_read(path, "passphrase", least=1), str(path))
 
 
 def read_key_file(path: Path) -> KeyFile:
-    """The key in a file, whatever its form, without the line end behind it."""
+    """The key in a file, whatever its form, without the trailing newline."""
     return KeyFile(_read(path, "key", least=LEAST_KEY_FILE), str(path))
 
 
@@ -56,13 +56,13 @@ def _read(path: Path, kind: str, *, least: int) -> bytes:
 
 
 def given_keys(settings: Settings, environment: Mapping[str, str] = os.environ) -> list[WrappingSecret]:
-    """What can open an encrypted repository, as far as somebody has said it."""
+    """The keys that the user supplied for an encrypted repository."""
     keys: list[WrappingSecret] = []
     if settings.key_file is not None:
         keys.append(read_key_file(settings.key_file))
     if settings.passphrase_file is not None:
         keys.append(read_passphrase(settings.passphrase_file))
-    if text := environment.get(VARIABLE, "").rstrip("\r\n"):  # as of a file: secrets come from these
+    if text := environment.get(VARIABLE, "").rstrip("\r\n"):  # such secrets often come from files
         keys.append(Passphrase(os.fsencode(text), VARIABLE))
     return keys
 
@@ -78,18 +78,18 @@ def repository_url(settings: Settings) -> str:
 
 
 def open_repository(settings: Settings, asked: Sequence[Passphrase] = ()) -> Repository:
-    """The repository of the settings.
+    """Open the configured repository.
 
-    :param asked: passphrases that somebody has typed.
+    :param asked: passphrases entered at the prompt.
     """
     return Repository.open(repository_url(settings), [*given_keys(settings), *asked])
 
 
 def is_new_here(repository: Repository, state_dir: Path) -> bool:
-    """Whether nobody has asked that before of this repository, on this machine."""
+    """Whether this is the first such call for this repository on this machine."""
     path = make_private(state_dir / "known-repositories") / repository.config.repository_id
     try:
         path.touch(mode=0o600, exist_ok=False)
-    except OSError:  # it is there; or the disk is full, and then this is no time for it
+    except OSError:  # it exists, or the disk is full and the note can wait
         return False
     return True

@@ -1,8 +1,8 @@
 """Who could have written the paths that the administrator names: settings, keys, the state directory.
 
-What any user could have planted is refused. What one user or group controls may be the administrator's
-choice (a home folder, a container's volume) and draws a warning. Paths are checked from the top down, so
-nobody else can redirect one that passes without a warning.
+A path that any user could have planted is refused. A path that one user or group controls may be the
+administrator's choice (a home folder, a container's volume) and draws a warning. Paths are checked from the
+top down, so nobody else can redirect one that passes without a warning.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def other_writers(seen: os.stat_result) -> str:
 
 @cache
 def warn(message: str) -> None:
-    """Say something on stderr, once."""
+    """Print a warning on stderr, once."""
     logging.getLogger(__name__).warning("warning: %s", message)
 
 
@@ -69,10 +69,10 @@ def check_way(path: Path) -> Path:
 
 
 def check_file(path: Path) -> None:
-    """Check a file that root is about to believe.
+    """Check a file that root is about to trust.
 
     :raises UntrustedPathError: any user could have written it.
-    :raises OSError: it is not there.
+    :raises OSError: it does not exist.
     """
     real = check_way(path)
     seen = real.stat()
@@ -83,7 +83,7 @@ def check_file(path: Path) -> None:
     if stat.S_ISREG(seen.st_mode) and seen.st_nlink and (who := other_writers(seen)) and not _read_only(real):
         if seen.st_mode & stat.S_IWOTH:
             raise UntrustedPathError(path=path, why="every user can write it")
-        warn(f"{who} can write {path}, which root believes; `chown root` and `chmod go-w` it")
+        warn(f"{who} can write {path}, which root trusts; `chown root` and `chmod go-w` it")
 
 
 def refuse_foreign_links(path: Path) -> None:
@@ -91,7 +91,7 @@ def refuse_foreign_links(path: Path) -> None:
 
     :raises UntrustedPathError: it leads through another user's symbolic link.
     """
-    with suppress(OSError):  # creating it says what is wrong
+    with suppress(OSError):  # creating it will report the error
         list(_steps(path))
 
 

@@ -1,8 +1,8 @@
-"""Work that may wait: page and compression threads take what the job leaves, and a little at least.
+"""Background priority: page and compression threads use the CPU that the job leaves, with a small minimum.
 
-At SCHED_IDLE a thread gets a three-hundredth of a core that somebody else keeps busy. Beside a job that
-leaves nothing a take would never end, and its shadows would cost more and more memory. A thread that waits
-for a processor may also hold a lock that others wait for. So when one of them starves, all get a small share.
+At SCHED_IDLE a thread gets 1/300 of a busy core. Beside a job that uses every CPU, a take would never finish
+and its shadows would cost ever more memory. A thread that waits for a CPU may also hold a lock that others
+need. So when one thread starves, all get a small share.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ _LOOK_EVERY = 5.0
 _LEAST_SHARE = 0.05
 
 _yielding: set[int] = set()
-"""The kernel's ids of the threads that are looked after."""
+"""The kernel ids of the monitored threads."""
 _lock = threading.Lock()
 
 
 @dataclass(frozen=True)
 class Scheduled:
-    """What a thread got of the processors so far, in seconds."""
+    """A thread's scheduler times so far, in seconds."""
 
     ran: float
     waited: float
-    """It could have run, and others did."""
+    """Time spent runnable while others ran."""
 
 
 def yield_to_job() -> None:
-    """Make the calling thread run only on processors that are idle otherwise (SCHED_IDLE,
-    sched(7)), until that gets it nowhere; the others keep their priority."""
+    """Run the calling thread only on otherwise idle CPUs (SCHED_IDLE, sched(7)), until it starves. Other
+    threads keep their priority."""
     with suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
         os.setpriority(os.PRIO_PROCESS, 0, _NICEST)
@@ -48,20 +48,20 @@ def yield_to_job() -> None:
 
 
 def is_starved(before: Scheduled, now: Scheduled) -> bool:
-    """Whether a thread has waited for most of the time between two looks, and hardly ran."""
+    """Whether a thread mostly waited and hardly ran between two samples."""
     ran, waited = now.ran - before.ran, now.waited - before.waited
     return waited > _LOOK_EVERY / 2 and ran < _LEAST_SHARE * waited
 
 
 def insist(thread: int) -> None:
-    """Give a thread that yields a small share of the processors."""
-    with suppress(OSError):  # it has ended
+    """Give a yielding thread a small CPU share."""
+    with suppress(OSError):  # it has exited
         os.sched_setscheduler(thread, os.SCHED_BATCH, os.sched_param(0))
         os.setpriority(os.PRIO_PROCESS, thread, _INSISTENT)
 
 
 def scheduled(thread: int) -> Scheduled | None:
-    """Of a thread of this process; None when it has ended. See proc_pid_schedstat in the kernel's
+    """The times of one of our threads; None if it has exited. See proc_pid_schedstat in the kernel's
     Documentation/scheduler/sched-stats.rst."""
     try:
         ran, waited, _ = Path(f"/proc/self/task/{thread}/schedstat").read_text().split()
@@ -71,7 +71,7 @@ def scheduled(thread: int) -> Scheduled | None:
 
 
 def _look_after() -> None:
-    """Look at the threads that yield until all have ended."""
+    """Monitor the yielding threads until all have exited."""
     before: dict[int, Scheduled] = {}
     while True:
         time.sleep(_LOOK_EVERY)

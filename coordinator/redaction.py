@@ -1,7 +1,7 @@
 """Hiding secrets in what people show to others: environments, argument lists, URLs, logs.
 
-What looks secret is hidden, in doubt too much. A value that was found secret in one place can be hidden
-wherever else it stands. Pure: text in, text out.
+Hides anything that looks secret, and errs on the side of hiding. A value found to be secret in one place can
+be hidden wherever else it appears. Pure: text in, text out.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ HIDDEN = "<redacted>"
 _NAME = "KEY|TOKEN|SECRET|PASS|[_-]PWD|CREDENTIAL|AUTH|COOKIE|SESSION|PRIVATE|SIGNATURE|WEBHOOK"
 _SECRET_NAME = re.compile(_NAME, re.IGNORECASE)
 _LEAST_KNOWN = 8
-"""Characters of a value that is hidden everywhere: shorter ones ("false", "1") are words of any text."""
+"""The minimum length of a value to hide everywhere: shorter ones ("false", "1") occur in any text."""
 
 _KEY_BEGIN, _KEY_END = "-----BEGIN [A-Z ]*PRIVATE KEY-----", "-----END [A-Z ]*PRIVATE KEY-----"
 _ASSIGNED = rf"""(?:(?:{_NAME})[\w.\[\]-]{{0,64}}|(?<![a-z])sig)\\?["']?[ \t]*[=:][ \t]*"""
@@ -27,7 +27,7 @@ def _rule(pattern: str, flags: int = 0) -> re.Pattern[str]:
     return re.compile(pattern, re.IGNORECASE | flags)
 
 
-# Repeats whose end may be missing are bounded, so that a log of one endless line costs no more.
+# Repeats that may lack a terminator are bounded, so that one endless log line costs nothing extra.
 _RULES: tuple[tuple[str, re.Pattern[str]], ...] = (
     ("private key", re.compile(rf"(?P<secret>{_KEY_BEGIN}.*?(?:{_KEY_END}|\Z))", re.DOTALL)),
     # Its beginning was cut off with the text before it.
@@ -70,7 +70,7 @@ _RULES: tuple[tuple[str, re.Pattern[str]], ...] = (
 )
 
 _USER_FLAGS = ("-u", "--user", "--proxy-user")
-"""Of curl and others; the value is user:password."""
+"""Options of curl and others; the value is user:password."""
 
 
 def is_secret_name(name: str) -> bool:
@@ -88,13 +88,13 @@ class Redactor:
 
     def _hide(self, kind: str, value: str) -> str:
         self.counts[kind] += 1
-        # Paths are no secrets elsewhere, whatever the variable that names them is called.
+        # Don't hide paths elsewhere, whatever their variable is called.
         if len(value) >= _LEAST_KNOWN and not value.startswith("/") and HIDDEN not in value:
             self._known.add(value)
         return HIDDEN
 
     def text(self, text: str) -> str:
-        """A text of any kind, such as a log."""
+        """Redact free text, such as a log."""
         for kind, rule in _RULES:
 
             def hide(match: re.Match[str], kind: str = kind) -> str:
@@ -106,18 +106,18 @@ class Redactor:
         return text
 
     def environment(self, variables: Iterable[str]) -> list[str]:
-        """Variables as NAME=value."""
+        """Redact variables of the form NAME=value."""
         return [self._named(variable) for variable in variables]
 
     def _named(self, word: str) -> str:
-        """NAME=value, whose value goes to the word's end."""
+        """Redact NAME=value, where the value extends to the end of the word."""
         name, equals, value = word.partition("=")
         if equals and is_secret_name(name) and not re.search(r"\s", name):
             return f"{name}={self._hide('named value', value)}"
         return self.text(word)
 
     def arguments(self, words: Sequence[str]) -> list[str]:
-        """The words of a command line."""
+        """Redact the arguments of a command line."""
         out, before = [], ""
         for word in words:
             if before.startswith("-") and is_secret_name(before) and not word.startswith("--"):
@@ -131,7 +131,7 @@ class Redactor:
         return out
 
     def document(self, value: Any) -> Any:
-        """A JSON document. The lists of `command`, `cmdline` and `environment` are known as such."""
+        """Redact a JSON document, recognising the lists `command`, `cmdline` and `environment`."""
         if isinstance(value, str):
             return self.text(value)
         if isinstance(value, dict):

@@ -1,6 +1,6 @@
 """Settings: /etc/cw-snapshot/config.yaml, then CW_SNAPSHOT_* variables, then flags.
 
-Secrets never come by argv. Every command reads them, so this stays light: a dataclass.
+Secrets never come from argv. Every command reads the settings, so they are a plain dataclass.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _MOST_THREADS = 1024
 _MOST_KEPT = 1_000_000
 
 _NUMBER = r"(\d[\d_]*(?:\.\d*)?(?:[eE][+-]\d+)?)"
-"""Also as YAML lets numbers be written: 1_800, 1.8e+3."""
+"""Also accepts YAML's number forms: 1_800, 1.8e+3."""
 _DURATION = re.compile(_NUMBER + r"\s*(ms|s|m|h|d|)")
 _UNIT_SECONDS = {"ms": 0.001, "": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 _LONGEST = timedelta(days=365)
@@ -61,7 +61,7 @@ def parse_duration(text: Any, longest: timedelta = _LONGEST) -> timedelta:
 
 
 def _meant(text: str) -> str:
-    """How to write what looks like a time of several parts; empty for anything else."""
+    """Suggest how to write what looks like a multi-part duration; empty for anything else."""
     if clock := re.fullmatch(r"(\d{1,4}):(\d\d)(?::(\d\d))?", text):
         first, second, third = (int(part or 0) for part in clock.groups())
         if clock[3]:
@@ -80,13 +80,13 @@ def _in_one_unit(seconds: float) -> str:
 
 
 def parse_age(text: Any) -> timedelta:
-    """The duration of `keep_within`: `36h`, `7d`. No `m`: restic, whose words these rules have, means months
-    by it, and as minutes it would delete what was to be kept.
+    """The duration of `keep_within`: `36h`, `7d`. Rejects `m`: these rules follow restic, where it means
+    months, and reading it as minutes would delete snapshots that should stay.
 
     :raises ValueError: as `parse_duration`, and for minutes.
     """
     if re.fullmatch(r"[\d.\s]+m", str(text).strip()):
-        raise ValueError(f"{text!r} could be months or minutes: say it in hours (h) or days (d)")
+        raise ValueError(f"{text!r} could be months or minutes: give it in hours (h) or days (d)")
     return parse_duration(text)
 
 
@@ -132,7 +132,7 @@ def _parse_compression(text: Any) -> Compression:
 
 
 def parse_variables(given: Any) -> tuple[str, ...]:
-    """Names of variables, in which `*` stands for anything: a list, or one text with commas.
+    """Names of variables, in which `*` stands for anything: a list, or a comma-separated string.
 
     :raises ValueError: for anything else. The message leaves out what may be a secret value.
     """
@@ -152,34 +152,34 @@ class Settings:
     state_dir: Path = Path("/var/lib/cw-snapshot")
     """Jobs, operations and logs; 0700."""
     repository: str | None = None
-    """Where snapshots are stored: a path, or later an s3:// URL."""
+    """Where snapshots are stored: a path, or an s3:// URL."""
     passphrase_file: Path | None = None
     """File with a passphrase of an encrypted repository."""
     key_file: Path | None = None
-    """File that is a key of it."""
+    """Key file of an encrypted repository."""
     cluster: Path | None = None
     """File that names the nodes and our certificate."""
     max_pause: timedelta = timedelta(seconds=5)
-    """A take whose pause would be, or gets, longer is given up; the job goes on."""
+    """A take aborts if its predicted or actual pause is longer; the job continues."""
     threads: int = field(default_factory=lambda: os.cpu_count() or 1)
     """Threads that read, compress and store pages."""
     limit_memory: int | None = None
-    """Bytes of buffers of a take; None for a quarter of what is available."""
+    """A take's buffer limit in bytes; None for a quarter of the available memory."""
     compression: Compression = Compression.AUTO
     """How hard a take tries to store less."""
     trust: bool = False
     """A restore grants whatever uids, capabilities and modes a snapshot asks for."""
     keep_operations: int = 1000
-    """Records of operations that are kept: the newest."""
+    """How many of the newest operation records to keep."""
     keep_operations_for: timedelta = timedelta(days=180)
     """Older records of operations are deleted."""
     criu_log_level: int = LOG_LEVEL
-    """0 to 4; 4 tells every step and makes pauses longer."""
+    """0 to 4; 4 logs every step and makes pauses longer."""
     pass_env: tuple[str, ...] = ()
     """Names or patterns of variables that jobs inherit although they may open the store."""
 
     def to_json(self) -> dict[str, Any]:
-        """As records tell them. The repository's URL may hold a password."""
+        """The settings as stored in records. The repository's URL may hold a password."""
         return {
             "state_dir": str(self.state_dir),
             "repository": self.repository,
@@ -191,7 +191,7 @@ class Settings:
         }
 
     def to_environment(self) -> dict[str, str]:
-        """Variables that give a command that we start the same settings."""
+        """Variables that pass these settings to a child command."""
         told = {}
         for known in fields(self):
             value = getattr(self, known.name)
@@ -213,12 +213,12 @@ def _absolute(text: Any) -> Path:
 
 
 def _optional_path(text: Any) -> Path | None:
-    """An empty text takes back what a weaker source has set."""
+    """An empty string clears a value from a lower-priority source."""
     return _absolute(text) if str(text) else None
 
 
 def repository_address(text: Any) -> str:
-    """A URL as it is, a path as one that means the same for later commands in other folders."""
+    """Leave a URL unchanged; make a path absolute, for later commands in other folders."""
     return str(text) if not text or "://" in str(text) else str(_absolute(str(text)))
 
 
@@ -243,7 +243,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
 def load_settings(
     environment: Mapping[str, str], overrides: Mapping[str, Any], config: Path | None = None
 ) -> Settings:
-    """Read the configuration file and lay the environment and the flags over it."""
+    """Read the configuration file, then override it with the environment and the flags."""
     path = config or _config_file(environment)
     required = config is not None or "CW_SNAPSHOT_CONFIG" in environment
     values = _read_config(path, required=required)
@@ -267,7 +267,7 @@ def _flag(name: str) -> str:
 
 
 def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
-    """The settings of a file, each with its value and where it stands."""
+    """The settings of a file, each with its value and location."""
     try:
         check_file(path)
         text = path.read_text(encoding="utf-8")
@@ -276,7 +276,7 @@ def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
             raise SettingsError(evidence=[f"{path}: does not exist"]) from error
         return {}
     except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "is no text in UTF-8"
+        why = error.strerror if isinstance(error, OSError) else "is not UTF-8 text"
         raise SettingsError(evidence=[f"{path}: {why}"]) from error
     from cw_snapshot.coordinator.yaml_text import YamlError, lines_of, read_yaml
 
@@ -304,11 +304,11 @@ def _parsed(values: Mapping[str, tuple[Any, str]]) -> dict[str, Any]:
     for name, (value, source) in values.items():
         if name not in _PARSERS:
             known = ", ".join(_PARSERS)
-            mistakes.append(f"{source}: there is no setting {name!r}; there are {known}")
+            mistakes.append(f"{source}: there is no setting {name!r}; the settings are {known}")
             continue
         if value is None:
             mistakes.append(
-                f"{source}: {name}: has no value, and a lone ~ is none; write one, or leave {name} out"
+                f"{source}: {name}: has no value (a lone ~ means none); write one, or leave {name} out"
             )
             continue
         try:

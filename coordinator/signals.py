@@ -20,7 +20,7 @@ class InterruptedBySignalError(CwError):
 
 
 def signal_behind(error: BaseException | None) -> str | None:
-    """The name of the signal that led to an error; None when it was none."""
+    """The name of the signal that led to an error; None if no signal did."""
     while error is not None:
         if isinstance(error, InterruptedBySignalError):
             return str(error.fields["name"])
@@ -31,8 +31,7 @@ def signal_behind(error: BaseException | None) -> str | None:
 
 
 def ignore_signals() -> None:
-    """From now on, until :func:`interruptible` ends, no signal interrupts: it is called when cleaning
-    up begins."""
+    """Ignore signals until :func:`interruptible` ends. Call this when cleanup starts."""
     if threading.current_thread() is threading.main_thread():
         for number in _SIGNALS:
             signal.signal(number, signal.SIG_IGN)
@@ -40,9 +39,9 @@ def ignore_signals() -> None:
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """Within, the first SIGINT, SIGTERM or SIGHUP raises :class:`InterruptedBySignalError` in the
-    main thread; later ones are ignored, so that cleaning up is not interrupted in its turn. A SIGHUP that
-    `nohup` has us ignore stays ignored."""
+    """In this context, the first SIGINT, SIGTERM or SIGHUP raises :class:`InterruptedBySignalError` in the
+    main thread. Later ones are ignored, so that they can't interrupt the cleanup. Under `nohup`, SIGHUP
+    stays ignored."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return

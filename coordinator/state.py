@@ -1,5 +1,4 @@
-"""The state directory: JSON documents that are replaced atomically, and locks that end with their
-holder."""
+"""The state directory: atomically replaced JSON documents, and locks released when their holder exits."""
 
 from __future__ import annotations
 
@@ -23,8 +22,8 @@ T = TypeVar("T", bound="DataclassInstance")
 class BusyError(CwError):
     """Another operation on job {job} is under way.
 
-    Fix: `cw-snapshot status` tells how far it is; `cw-snapshot wait latest:{job}` awaits a take or restore,
-    `cw-snapshot abort latest:{job}` gives it up.
+    Fix: `cw-snapshot status` shows its progress; `cw-snapshot wait latest:{job}` waits for a take or restore,
+    `cw-snapshot abort latest:{job}` aborts it.
     """
 
     exit_code = ExitCode.REFUSED
@@ -42,7 +41,7 @@ class NotPermittedError(CwError):
 class NoStateDirError(CwError):
     """The state directory {path} can't be used: {why}.
 
-    Fix: free space or mend what is wrong there, or give another with --state-dir or CW_SNAPSHOT_STATE_DIR.
+    Fix: free space or repair the directory, or choose another with --state-dir or CW_SNAPSHOT_STATE_DIR.
     """
 
     exit_code = ExitCode.USAGE
@@ -58,7 +57,7 @@ class StateDamagedError(CwError):
 
 
 def make_private(folder: Path) -> Path:
-    """Create a folder that only root can look into."""
+    """Create a folder that only root can access."""
     try:
         for parent in reversed(folder.parents):
             if not parent.exists():
@@ -75,7 +74,7 @@ def require_root() -> None:
 
 
 def write_json(path: Path, document: Any) -> None:
-    """Replace a document: readers see the old or the new one, also after a crash."""
+    """Replace a document: readers see the old or the new one, even after a crash."""
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
@@ -109,10 +108,9 @@ def read_json(path: Path) -> Any:
 
 
 def read_record(path: Path, form: type[T]) -> T | None:
-    """A document as the dataclass that it was written from, or None when there is none. What another version
-    has written besides is left out.
+    """Load a document into its dataclass; None if there is none. Ignores extra fields from other versions.
 
-    :raises StateDamagedError: something is missing in it.
+    :raises StateDamagedError: a field is missing.
     """
     document = read_json(path)
     if document is None:
@@ -124,7 +122,7 @@ def read_record(path: Path, form: type[T]) -> T | None:
 
 
 def _holder(fd: int) -> list[str]:
-    """Whose flock(2) a file has, as proc_locks(5) tells: pid and command line; empty where it is not told."""
+    """The pid and command line of a file's flock(2) holder, from proc_locks(5); empty if unknown."""
     file = os.fstat(fd)
     wanted = f"{os.major(file.st_dev):02x}:{os.minor(file.st_dev):02x}:{file.st_ino}"
     with suppress(OSError):
@@ -139,7 +137,7 @@ def _holder(fd: int) -> list[str]:
 
 @contextmanager
 def exclusive(path: Path, job: str) -> Iterator[None]:
-    """Hold the lock of a job; refuses at once when somebody else does."""
+    """Hold a job's lock; fails immediately if it is already held."""
     make_private(path.parent)
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:

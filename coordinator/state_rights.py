@@ -72,7 +72,7 @@ def _close(path: Path, fd: int, seen: os.stat_result) -> None:
                 with suppress(OSError):
                     folder.chmod(0o700)
     except UntrustedPathError:
-        os.fchmod(fd, mode)  # so that the next command looks, and refuses, too
+        os.fchmod(fd, mode)  # so that the next command also checks and refuses
         raise
     if mode & _WRITABLE:
         warn(f"others could write the state directory {path} (mode {mode:04o}); it is now 0700")

@@ -1,9 +1,8 @@
-"""YAML as people mean it: an unquoted word is what is written there.
+"""YAML without surprises: an unquoted word means exactly what it says.
 
-PyYAML follows YAML 1.1, where `1:30` is 90, `010` is 8, `on` is true and `2026-01-02` a date. Here all of
-these are texts, as if they were quoted, and whoever needs a number or a truth value parses it. Only an empty
-value, `null` and a lone `~` are None. A word that comes twice in its mapping is a
-mistake: YAML takes the last.
+PyYAML follows YAML 1.1, where `1:30` is 90, `010` is 8, `on` is true and `2026-01-02` is a date. Here all of
+these are strings, as if quoted, and callers parse numbers and booleans themselves. Only an empty value,
+`null` and a lone `~` are None. A duplicate key is an error; PyYAML would take the last.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ _KEPT = ("tag:yaml.org,2002:null", "tag:yaml.org,2002:merge")
 
 
 class _Loader(yaml.SafeLoader):
-    """Makes nothing of plain words but None and merges."""
+    """Resolves plain scalars only to None and merge keys."""
 
 
 _Loader.yaml_implicit_resolvers = {
@@ -30,18 +29,18 @@ _Loader.yaml_implicit_resolvers = {
 
 
 class YamlError(ValueError):
-    """A text that can't be read."""
+    """Invalid YAML."""
 
     def __init__(self, mistakes: Sequence[tuple[int | None, Place, str]]) -> None:
         super().__init__("; ".join(what for _, _, what in mistakes))
         self.mistakes = mistakes
-        """Line, counted from 1, place, and what is wrong."""
+        """The line (from 1), path and description of each error."""
 
 
 def read_yaml(text: str) -> tuple[yaml.Node | None, Any]:
     """The nodes of a document, which know their lines, and its value.
 
-    :raises YamlError: with all that is wrong, or the first of it.
+    :raises YamlError: lists all errors, or only the first.
     """
     try:
         root = yaml.compose(text, Loader=_Loader)
@@ -66,9 +65,9 @@ def lines_of(root: yaml.Node | None) -> dict[str, int]:
 _HINTS = (
     ("'\\t'", "a tab; YAML wants spaces"),
     ("alias", "a value that begins with * has to be quoted"),
-    ("cannot start any token", "a value that begins so has to be quoted"),
-    ("mapping values are not allowed", "a colon too many, or a line above without a space after its colon"),
-    ("another document", "a line `---` too many"),
+    ("cannot start any token", "a value that begins with this character has to be quoted"),
+    ("mapping values are not allowed", "an extra colon, or a line above without a space after its colon"),
+    ("another document", "an extra `---` line"),
 )
 
 
@@ -80,12 +79,12 @@ def _told(error: yaml.YAMLError) -> str:
 
 
 def _repeated(root: yaml.Node | None) -> Iterator[tuple[int, Place]]:
-    """Lines and places of keys that come again in their mapping."""
+    """The lines and paths of duplicate keys."""
     seen: set[int] = set()
     left: list[tuple[yaml.Node | None, list[int | str]]] = [(root, [])]
     while left:
         node, place = left.pop()
-        if id(node) in seen:  # an alias, perhaps of what it is in
+        if id(node) in seen:  # an alias, perhaps of its own parent
             continue
         seen.add(id(node))
         if isinstance(node, yaml.SequenceNode):

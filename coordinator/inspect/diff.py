@@ -18,7 +18,7 @@ Pair = tuple[T | None, T | None]
 
 @dataclass(frozen=True, slots=True)
 class Change(Generic[T]):
-    """What only the first has, and only the second. What is in both but not the same is in both lists."""
+    """Items found only in the first or only in the second. A changed item is in both lists."""
 
     went: tuple[T, ...]
     came: tuple[T, ...]
@@ -50,7 +50,7 @@ class SnapshotDiff:
 
     trees: tuple[TreeDiff, ...]
     pages: PageDiff
-    """Of all processes; what several share counts for each."""
+    """Summed over all processes; shared pages count for each."""
     chunks: ChunkDiff
 
     def to_json(self) -> dict[str, Any]:
@@ -58,14 +58,14 @@ class SnapshotDiff:
 
 
 def changed(first: Sequence[H], second: Sequence[H]) -> Change[H]:
-    """What two lists do not have in common, in their order."""
+    """The items that two lists do not share, in their original order."""
     before, after = set(first), set(second)
     return Change(tuple(v for v in first if v not in after), tuple(v for v in second if v not in before))
 
 
 def pairs(first: Sequence[T], second: Sequence[T], keys: Sequence[Callable[[T], Hashable]]) -> list[Pair[T]]:
-    """Bring together what has the same first key, of the others what has the same second one, and so on,
-    in order; what is left stays alone."""
+    """Pair items in order by the first key, then the rest by the second key, and so on. Leftovers stay
+    unpaired."""
     partner: dict[int, int] = {}
     free = dict.fromkeys(range(len(second)))
     for key in keys:
@@ -85,8 +85,8 @@ def pairs(first: Sequence[T], second: Sequence[T], keys: Sequence[Callable[[T], 
 def compare(first: Sequence[TreeView], second: Sequence[TreeView], redactor: Redactor | None) -> SnapshotDiff:
     """Compare two snapshots.
 
-    Trees belong together by their nodes' names, the others in order, as a job may have moved; processes by
-    pid and command, as they come back from a restore, the others by command.
+    Trees are matched by node name, then in order, because a job may have moved. Processes are matched by pid
+    and command, which a restore preserves, then by command alone.
 
     :param redactor: hides what looks secret in environments and command lines; None shows all.
     """
@@ -126,7 +126,7 @@ def _compare_processes(
 ) -> ProcessDiff:
     one, other = before or _NOTHING, after or _NOTHING
     command = one.command or other.command
-    # Compared as they are and hidden after that: a secret that has changed is told as changed.
+    # Compare before redacting, so that a changed secret is reported as changed.
     variables = changed(one.environment, other.environment)
     if redactor is not None:
         command = tuple(redactor.arguments(command))

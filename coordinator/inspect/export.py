@@ -1,4 +1,4 @@
-"""Exporting a snapshot to folders from which criu alone restores it."""
+"""Exporting a snapshot to folders that plain criu can restore."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _PAGES = "pages/"
 
 
 class ExportExistsError(CwError):
-    """{path} exists already; nothing is written over.
+    """{path} exists already; nothing was overwritten.
 
     Fix: name another folder, or remove it.
     """
@@ -45,7 +45,7 @@ class ExportFolderForeignError(CwError):
 class ExportTooLargeError(CwError):
     """The images need {needed} MiB, and {path} has {free} MiB free; nothing was written.
 
-    Fix: name a folder with more room, or export one node at a time with --node.
+    Fix: name a folder with more free space, or export one node at a time with --node.
     """
 
     exit_code = ExitCode.REFUSED
@@ -70,10 +70,10 @@ def export_snapshot(
     phase: Callable[[str], None],
     progress: Callable[[int, int], None],
 ) -> dict[str, Path]:
-    """Write a folder of images for each node of a snapshot, by the node's name. A folder that is there is
-    whole: it gets its name last.
+    """Write one folder of images per node, named after the node. Each folder is renamed into place last, so a
+    folder that exists is complete.
 
-    :param folder: where they go; it is made if it does not exist.
+    :param folder: the destination; created if missing.
     :param nodes: only these.
     :raises ExportExistsError, ExportTooLargeError, NodeNotInSnapshotError: before anything is written.
     """
@@ -95,7 +95,7 @@ def export_snapshot(
     for name, reader in readers.items():
         phase(name)
         partial = folder / f".{name}.partial"
-        shutil.rmtree(partial, ignore_errors=True)  # of an export that was killed
+        shutil.rmtree(partial, ignore_errors=True)  # left by a killed export
         partial.mkdir(mode=0o700)
         try:
             with _own_folder(partial) as own:
@@ -136,7 +136,7 @@ def _refuse_if_too_large(folder: Path, readers: Iterable[TreeReader]) -> None:
 def _export_tree(
     reader: TreeReader, plain: PlainRestore, threads: int, progress: Callable[[int, int], None]
 ) -> None:
-    """Criu's images first: they tell where the memory belongs."""
+    """Export one tree. criu's images come first because they say where the memory belongs."""
     sizes = {name: stream.size for name, stream in reader.streams.items() if stream.size is not None}
     with ExitStack() as stack:
         files = {name: stack.enter_context(closing(s)) for name, s in plain.file_sinks(sizes).items()}

@@ -1,7 +1,7 @@
-"""The bundle of a bug report about one operation: what is known of it, with secrets hidden.
+"""The bug report bundle for one operation, with secrets hidden.
 
-Made also when the operation is under way or has died, and when half of what it should hold is not
-there: what is missing is told, never a reason to give no report.
+It also works for an operation that is running or has died. Missing parts are listed and never prevent a
+report.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ from cw_snapshot.snapshot.preflight.machine_checks import all_checks
 from cw_snapshot.snapshot.work_folder import work_folder_of
 
 LOG_MOST = 8 << 20
-"""Bytes of one log; of a longer one its head and its tail."""
+"""Size limit of one log, in bytes. A longer log keeps its head and tail."""
 
 
 class ReportExistsError(CwError):
     """{path} exists.
 
-    Fix: --force replaces it, --output writes to another place.
+    Fix: --force replaces it, --output writes elsewhere.
     """
 
     exit_code = ExitCode.REFUSED
@@ -86,8 +86,8 @@ class Bundle:
 
 
 def head_and_tail(path: Path, most: int = LOG_MOST) -> str:
-    """A log, and of one that is longer than `most` bytes half of it from each end, in whole lines: a line
-    that is cut could hold a part of a secret, which nothing would recognise."""
+    """Read a log. If it exceeds `most` bytes, keep half that many from each end. Keep whole lines only: a
+    cut line could hold an unrecognisable part of a secret."""
     with open_log(path) as log:
         head = log.read(most + 1)
         if len(head) <= most:
@@ -107,7 +107,7 @@ def make_report(folder: Path, settings: Settings, *, log_most: int = LOG_MOST) -
 
 
 class _Report:
-    """One report, while it is made."""
+    """A report under construction."""
 
     def __init__(self, folder: Path, settings: Settings, log_most: int) -> None:
         self._folder = folder
@@ -125,7 +125,7 @@ class _Report:
 
     def make(self) -> Bundle:
         bundle, redactor = self._bundle, self._redactor
-        # First what tells which values are secret.
+        # Start with the members that reveal which values are secret.
         self._add("tree.json", self._tree)
         self._add("job.json", self._job)
         self._add(RECORD, self._operation)
@@ -152,7 +152,7 @@ class _Report:
         return bundle
 
     def _add(self, name: str, make: Callable[[], Any]) -> None:
-        """Add a member, or say why it is not there: whatever the reason, the rest is of use."""
+        """Add a member, or record why it is missing. The rest of the report is useful either way."""
         try:
             value = make()
         except FileNotFoundError:
@@ -175,7 +175,7 @@ class _Report:
         return head_and_tail(path, self._log_most)
 
     def _operation(self) -> Any:
-        # One that is no JSON may tell why.
+        # If the record is not valid JSON, its raw text may show why.
         return self._record or head_and_tail(self._folder / RECORD, self._log_most)
 
     def _job(self) -> Any:
@@ -186,7 +186,7 @@ class _Report:
         return str(self._record.get("result", {}).get("snapshot") or self._record.get("snapshot") or "")
 
     def _tree(self) -> Any:
-        """From the snapshot, else as it is now."""
+        """The tree from the snapshot, or else the live tree."""
         if self._snapshot() and self._settings.repository:
             repository = open_repository(self._settings)
             commit = repository.read_commit(repository.find(self._snapshot()))
@@ -200,7 +200,7 @@ class _Report:
         return {"of": "the job as it is now", "processes": [_process(member) for member in members]}
 
     def _take(self) -> Any:
-        """A restore fails or errs by what the take has stored."""
+        """The take's record: what the take stored may explain a failed or faulty restore."""
         if self._bundle.kind != "restore":
             return None
         return operation_of_snapshot(self._settings.state_dir, self._snapshot())
@@ -214,7 +214,7 @@ def _process(member: trees.Member) -> dict[str, Any]:
 
 
 def _variables() -> dict[str, str]:
-    """What steers cw-snapshot and criu."""
+    """The variables that control cw-snapshot and criu."""
     prefixes = ("CW_", "CRIU_", "PYTHON", "LD_", "LANG", "LC_")
     return {name: value for name, value in sorted(os.environ.items()) if name.startswith(prefixes)}
 
@@ -232,11 +232,11 @@ def _json(value: Any) -> str:
 
 _CONTENTS = {
     "tree.json": "processes, files and sockets of the job, with command lines and environments",
-    "job.json": "what cw-snapshot knows of the job",
+    "job.json": "what cw-snapshot knows about the job",
     RECORD: "the operation: outcome, message, findings, phases and their times",
-    PROGRESS: "how far it is, or was when its command died",
+    PROGRESS: "its progress, now or when its command died",
     "take-of-the-snapshot.json": "the operation that made the snapshot",
-    "settings.json": "settings of cw-snapshot, and the variables that steer it",
+    "settings.json": "settings of cw-snapshot, and the variables that control it",
     "versions.json": "cw-snapshot, criu, kernel, distribution, Python, glibc",
     "machine.json": "processor, memory, cgroups",
     "doctor.json": "what `cw-snapshot doctor` finds",
@@ -245,7 +245,7 @@ _CONTENTS = {
 
 
 def readme(bundle: Bundle, record: dict[str, Any], members: dict[str, Any]) -> str:
-    """What is inside and what was hidden, for a person who wants to know before sending it."""
+    """List the contents and what was hidden, for review before sending."""
     lines = [
         f"Report about {bundle.operation}: {bundle.kind} of job {bundle.job}, {bundle.standing}.",
         f"Begun {record.get('begun', 'unknown')}, ended {record.get('ended', 'not yet')}.",
@@ -262,15 +262,15 @@ def readme(bundle: Bundle, record: dict[str, Any], members: dict[str, Any]) -> s
         *(hidden or ["  nothing was found that looks secret"]),
         "",
         "Names of files, users and machines, addresses, and whatever does not look secret are NOT hidden.",
-        "Look through it before you send it. The job's memory, output and files are not inside.",
+        "Review it before you send it. The job's memory, output and files are not inside.",
     ]
     return "\n".join(lines) + "\n"
 
 
 def write_report(bundle: Bundle, target: Path, *, force: bool) -> int:
-    """Write the bundle for its owner alone; returns its size in bytes.
+    """Write the bundle so that only its owner can read it; returns its size in bytes.
 
-    :raises ReportExistsError: the file is there, and `force` is not given.
+    :raises ReportExistsError: the file exists and `force` is not given.
     :raises UntrustedPathError: another user's link leads to its folder.
     """
     data = bundle.archive()

@@ -1,4 +1,4 @@
-"""What `show --json` and a bug report tell of a snapshot's tree."""
+"""A snapshot's tree as `show --json` and bug reports describe it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _PAGE = 4096
 
 
 def tree_documents(repository: Repository, commit: Commit, redactor: Redactor | None) -> dict[str, Any]:
-    """Every tree of a snapshot, by its node's name; with its number where a node had several."""
+    """Every tree of a snapshot, by node name, plus the tree's number if a node had several."""
     names = member_names([node.node for node in commit.nodes])
     return {
         name: tree_document(open_tree(repository, ManifestRef(node.digest, node.size, None)), redactor)

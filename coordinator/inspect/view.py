@@ -1,4 +1,4 @@
-"""A snapshot as it is compared with another: processes with their commands, mappings and pages."""
+"""A snapshot prepared for comparison: processes with their commands, mappings and pages."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class ProcessView:
     environment: tuple[str, ...]
     mappings: tuple[ImagedMapping, ...]
     pages: Spans
-    """All that it sees of private memory, also what it shares with its family."""
+    """All its private memory, including pages shared with its family."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class TreeView:
     processes: tuple[ProcessView, ...]
     files: tuple[FileView, ...]
     streams: tuple[Spans, ...]
-    """All that is stored of it."""
+    """Everything stored for the tree."""
 
 
 def view_both(
@@ -91,7 +91,7 @@ def _view(reader: TreeReader, node: str, numbers: page_diff.Numbers, threads: in
 
 
 def _unpack(reader: TreeReader, folder: Path, threads: int) -> None:
-    """Put the images that tell of memory where they can be read."""
+    """Unpack the images that describe memory."""
     names = [name for name in reader.streams if imaged_memory.is_needed(name)]
     (folder / family_images.FOLDER).mkdir()
     for name, data in reader.read_files(names, threads=threads).items():

@@ -1,1 +1,1 @@
-"""Snapshots that nobody types: the policy file, when which job is taken, and the runner that does it."""
+"""Automatic snapshots: the policy file, the schedule of each job, and the runner."""

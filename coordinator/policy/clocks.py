@@ -1,4 +1,4 @@
-"""Two clocks: the wall's, which people set, and one that only goes on."""
+"""Two clocks: the wall clock, which can be set, and a monotonic one."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from typing import NamedTuple
 
 
 class Now(NamedTuple):
-    """One instant on both."""
+    """One instant on both clocks."""
 
     wall: float
-    """Seconds since 1970, UTC. It is set back and forth."""
+    """Seconds since 1970, UTC. May jump in either direction."""
     ticks: float
-    """CLOCK_BOOTTIME: seconds since the machine was started, those in suspend too. Never set."""
+    """CLOCK_BOOTTIME: seconds since boot, including suspend. Never set."""
 
     @classmethod
     def read(cls) -> Now:
         return cls(time.time(), time.clock_gettime(time.CLOCK_BOOTTIME))
 
     def ticks_at(self, wall: float) -> float:
-        """When it will be so late by the wall's clock, unless that is set."""
+        """Convert a wall-clock time to ticks, assuming that nobody sets the clock."""
         return self.ticks + wall - self.wall
 
     def wall_at(self, ticks: float) -> float:

@@ -1,4 +1,4 @@
-"""Commands in processes of their own: whatever happens to one, the runner and the others go on."""
+"""Commands run as subprocesses, so that one's failure affects neither the runner nor the others."""
 
 from __future__ import annotations
 
@@ -17,34 +17,34 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.errors import ExitCode
 
 OURS = (sys.executable, "-I", "-m", "cw_snapshot.cli")
-"""Before the words of a command of ours."""
+"""The argv prefix of our own commands."""
 PATIENT = ("nice", "-n", "19", *OURS)
-"""The same for one that reads and computes much, and may wait for the jobs of this node."""
+"""The same for an I/O- and CPU-heavy command, which may yield to this node's jobs."""
 _GO_AWAY = 2 * deadlines.GIVE_UP
-"""After SIGTERM a take lets its job go, which criu may need long for; only then it is killed, and its guard
-does the rest."""
+"""After SIGTERM a take resumes its job, which may take criu a long time. Only after this delay is the take
+killed; its guard does the rest."""
 _TOLD = 2000
-"""Characters of what a command complained of."""
+"""How many characters of a command's error output to keep."""
 _PRINTED = 16 << 20
-"""Bytes of what a command printed, for the largest of our documents."""
+"""How many bytes of a command's output to keep; enough for our largest document."""
 _REST = timedelta(seconds=1)
-"""For what a command printed just before its end: whom it has left behind may keep its output open."""
+"""How long to wait for a command's last output: surviving children may keep the pipe open."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """How a command has ended."""
+    """The result of a command."""
 
     code: int
     document: Mapping[str, Any]
-    """What it printed with --json; empty when that was no document."""
+    """Its --json output; empty if that was not a document."""
     complaint: str = ""
-    """The end of its stderr; of its stdout where that is empty."""
+    """The tail of its stderr, or of its stdout if stderr is empty."""
     timed_out: bool = False
 
     @property
     def error(self) -> str:
-        """The code of its error, as `--json` tells it."""
+        """Its error code, as `--json` reports it."""
         if self.timed_out:
             return "timeout"
         return str(self.document.get("code") or f"exit-{self.code}")
@@ -57,13 +57,13 @@ class Ended:
 
 
 class _Talk(asyncio.SubprocessProtocol):
-    """Keeps the end of what a command says: nobody knows how much that is."""
+    """Keeps the tail of a command's output, whose size is unbounded."""
 
     def __init__(self) -> None:
         self._said = {1: bytearray(), 2: bytearray()}
         self.exited = asyncio.Event()
         self.silent = asyncio.Event()
-        """It has exited, and nobody can say more."""
+        """The command has exited and its pipes are closed."""
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
         said, most = self._said[fd], _PRINTED if fd == 1 else _TOLD
@@ -90,11 +90,11 @@ async def run(
     given: Mapping[str, Any] | None = None,
     patience: timedelta = _GO_AWAY,
 ) -> Ended:
-    """Run a command to its end. One that takes longer than `limit` is told to give up; so is one whose run
-    is cancelled, and its end is awaited.
+    """Run a command to completion. If it exceeds `limit` or the call is cancelled, signal it to abort and
+    wait for it to exit.
 
     :param given: a document for its stdin.
-    :param patience: for its end after it was told to give up; then it is killed.
+    :param patience: how long to wait after that signal before killing it.
     """
     try:
         process, talk = await asyncio.get_running_loop().subprocess_exec(
@@ -131,7 +131,7 @@ async def _comes(event: asyncio.Event, limit: timedelta) -> bool:
 
 
 async def _end(group: int, talk: _Talk, patience: timedelta) -> None:
-    """Tell a command and its children to end, and see that they do."""
+    """Signal a command and its children to exit, and make sure that they do."""
     for number, limit in ((signal.SIGTERM, patience), (signal.SIGKILL, deadlines.GO)):
         with suppress(ProcessLookupError):
             os.killpg(group, number)

@@ -1,8 +1,8 @@
 """Cron expressions in time zones. Pure.
 
-cronsim does what Debian's cron does when clocks change: a run at a fixed time that is skipped in spring
-comes at once after the gap, one whose time comes twice in autumn is made the first time only; a run of
-every hour or minute (`*`) keeps its distance.
+cronsim handles clock changes as Debian's cron does. A fixed time that is skipped in spring runs right after
+the gap. One that occurs twice in autumn runs only the first time. A run every hour or minute (`*`) keeps its
+interval.
 """
 
 from __future__ import annotations
@@ -18,32 +18,34 @@ _MINUTE = 60
 
 
 class Cron(NamedTuple):
-    """When something is done: minute, hour, day of month, month, day of week."""
+    """A schedule: minute, hour, day of month, month, day of week."""
 
     expression: str
     zone: str = "UTC"
-    """Of the tz database."""
+    """A name from the tz database."""
 
     def after(self, wall: float) -> float:
-        """The first time that is later; seconds since 1970.
+        """The next matching time, in seconds since 1970.
 
-        :raises ValueError: there is none in 50 years, or the expression is none.
+        :raises ValueError: there is none in 50 years, or the expression is invalid.
         """
-        # Times are whole minutes: whoever asks within one gets the same answer, and a thousand jobs with
-        # one policy ask a thousand times.
+        # Times are whole minutes, so all calls within a minute get the same answer. A thousand jobs with one
+        # policy make a thousand calls.
         return _after(self.expression, self.zone, int(wall // _MINUTE) * _MINUTE)
 
 
 @lru_cache(maxsize=4096)
 def _after(expression: str, zone: str, wall: int) -> float:
     if len(expression.split()) != 5:
-        raise ValueError(f"{expression!r} has not 5 fields: minute, hour, day of month, month, day of week")
+        raise ValueError(
+            f"{expression!r} does not have 5 fields: minute, hour, day of month, month, day of week"
+        )
     try:
         times = CronSim(expression, datetime.fromtimestamp(wall, ZoneInfo(zone)))
     except CronSimError as error:
         raise ValueError(f"{expression!r} is no time of cron: {error}") from error
     for found in times:
-        # In the hour that comes twice it begins with the first.
+        # In a repeated hour, cronsim starts from the first occurrence.
         if found.timestamp() > wall:
             return found.timestamp()
     raise ValueError(f"{expression!r} never comes")

@@ -1,4 +1,4 @@
-"""The policy file: what can be written into it. docs/policy.md explains each word."""
+"""The model of the policy file. docs/policy.md explains each field."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def _zone(value: Any) -> str:
 
 def _web_address(value: str) -> str:
     if not re.match(r"https?://[^/\s]", value):
-        raise ValueError("is no address such as https://host/path")  # not told: it may hold a secret
+        raise ValueError("is no address such as https://host/path")  # omit the value: it may hold a secret
     return value
 
 
@@ -84,7 +84,7 @@ Duration = Annotated[timedelta, BeforeValidator(_duration), _duration_schema("25
 Age = Annotated[timedelta, BeforeValidator(parse_age), _duration_schema("36h")]
 Interval = Annotated[timedelta, BeforeValidator(_interval), _duration_schema("25m")]
 Command = str | list[str]
-"""A line for the shell, or a program and its arguments."""
+"""A shell command line, or a program and its arguments."""
 Count = Annotated[int, Field(ge=0, le=100_000)]
 
 
@@ -99,23 +99,23 @@ class Store(_Part):
 
 
 class Selector(_Part):
-    """Which jobs: those that fit all that is named. `*` and `?` stand for any text and any character."""
+    """Selects the jobs that match all given fields. `*` matches any text and `?` any character."""
 
     scheduler: Literal["local", "slurm"] | None = None
-    """`local`: what `cw-snapshot run` started, on one node or several; `slurm`: of that, what is in an
-    allocation of Slurm."""
+    """`local`: jobs started by `cw-snapshot run`, on one node or several. `slurm`: those of them that run
+    in a Slurm allocation."""
     job_id: str | list[str] | None = None
     labels: dict[str, str] = Field(default_factory=dict)
 
     @model_validator(mode="after")
     def _something(self) -> Selector:
         if self.job_id is None and not self.labels and self.scheduler is None:
-            raise ValueError('name jobs by job_id, labels or scheduler; all are `job_id: "*"`')
+            raise ValueError('name jobs by job_id, labels or scheduler; for all jobs, write `job_id: "*"`')
         return self
 
 
 class Optimal(_Part):
-    """The interval at which pauses and lost work together cost least."""
+    """The interval that minimises the combined cost of pauses and lost work."""
 
     mtbf_per_node: Annotated[timedelta, BeforeValidator(_mtbf), _duration_schema("50000h")]
     """Mean time between failures of one node."""
@@ -130,7 +130,7 @@ class Optimal(_Part):
 
 
 class Schedule(_Part):
-    """When. Exactly one of `every`, `cron` and `optimal`."""
+    """When to run. Give exactly one of `every`, `cron` and `optimal`."""
 
     every: Interval | None = None
     cron: str | None = None
@@ -150,7 +150,8 @@ class Schedule(_Part):
 
 
 class Retention(_Part):
-    """Which snapshots stay, in restic's words. One stays if any rule keeps it; the newest good one always."""
+    """Which snapshots to keep, in restic's terms. A snapshot stays if any rule keeps it. The newest good
+    one always stays."""
 
     keep_last: Count = 0
     keep_hourly: Count = 0
@@ -166,7 +167,7 @@ class Verify(_Part):
 
     every: Interval
     sample: Annotated[float, BeforeValidator(_share), WithJsonSchema({"type": ["string", "number"]})] = 1.0
-    """The share of the chunks that is read; each time other ones."""
+    """The share of the chunks to read. Each run picks different ones."""
 
 
 class Drill(_Part):
@@ -180,37 +181,37 @@ class Hooks(_Part):
     """Commands that get a JSON document on stdin."""
 
     before: list[Command] = Field(default_factory=list)
-    """One that fails prevents the take."""
+    """If one fails, the take does not run."""
     after: list[Command] = Field(default_factory=list)
     on_error: list[Command] = Field(default_factory=list)
     deadline: Interval = timedelta(seconds=30)
-    """Of each command."""
+    """The time limit for each command."""
 
 
 class Notify(_Part):
-    """Whom to tell when takes of a job begin to fail, and when they work again."""
+    """Where to report that a job's takes start failing or work again."""
 
     webhook: Annotated[str, AfterValidator(_web_address)]
     always: bool = False
-    """Also of each that works."""
+    """Also report each successful take."""
 
 
 class Choices(_Part):
-    """What `defaults` and each policy can say. A policy's word replaces the whole one of `defaults`."""
+    """The fields of `defaults` and of each policy. A policy's field replaces the default entirely."""
 
     schedule: Schedule | None = None
     triggers: list[Literal["before_time_limit", "on_signal"]] | None = None
     grace: Interval | None = None
-    """How long before its time limit a job is taken; what is left after a signal."""
+    """How long before its time limit a job is taken, and how much time remains after a signal."""
     after: Literal["resume", "stop"] | None = None
-    """What a job does after a take by the schedule."""
+    """What a job does after a scheduled take."""
     after_notice: Literal["resume", "stop"] | None = None
-    """What it does after one because of a trigger."""
+    """What a job does after a triggered take."""
     concurrency: Literal["forbid", "queue"] | None = None
     timeout: Interval | None = None
     max_pause: Annotated[timedelta, BeforeValidator(_pause), _duration_schema("500ms")] | None = None
     gpu: bool | None = None
-    """The jobs may use GPUs: as `take --gpu`."""
+    """The jobs may use GPUs, as with `take --gpu`."""
     retention: Retention | None = None
     verify: Verify | None = None
     drill: Drill | None = None
@@ -232,7 +233,7 @@ class PolicyDocument(_Part):
     version: Annotated[Literal[1], BeforeValidator(_version)]
     store: Store | None = None
     parallel: Annotated[int, Field(ge=1, le=1000)] = 4
-    """So many takes at the same time at most."""
+    """The maximum number of concurrent takes."""
     prune: bool = True
     """Once a day, free what no snapshot needs any more, if a policy has retention."""
     defaults: Choices = Field(default_factory=Choices)

@@ -1,12 +1,12 @@
 """When a job is due to be taken. Pure.
 
-Intervals are measured on the clock that only goes on, so that nobody who sets the time makes a run come
-twice or not at all. Times of cron are the wall's; a cursor says up to where they are done:
+Intervals use the monotonic clock, so setting the time never repeats or skips a run. Cron times use the wall
+clock, and a cursor marks how far they are done:
 
-- What was missed, by a runner that did not run or a clock set forward, is made up for by one run.
-- A clock set back by less than the distance of two times brings none of them again: the cursor waits for it.
-- One set back further was wrong before; what it shows now counts.
-- However it is set, no job waits for much longer than between two times.
+- One run makes up for all times missed while the runner was down or the clock jumped forward.
+- A clock set back by less than one cron interval repeats no run: the cursor waits for it.
+- A clock set back further was wrong before, so its new time applies.
+- However the clock is set, no job waits much longer than one cron interval.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ from cw_snapshot.coordinator.policy.clocks import Now
 from cw_snapshot.coordinator.policy.cron import Cron
 
 _FIRST_RETRY = 60.0
-"""Seconds after a run that failed; doubled with each that follows."""
+"""Seconds to wait after a failed run; doubles with each further failure."""
 _LAST_RETRY = 3600.0
 _LONGEST_GAP = 1.5
-"""Between two runs, in distances of two times of cron, when somebody has set the clock."""
+"""The longest gap between runs after the clock was set, in cron intervals."""
 _BUSY = 5.0
-"""Seconds until it is tried again while somebody else takes or restores the job."""
+"""Seconds between retries while another operation takes or restores the job."""
 
 _NOTICE_RETRY = 1.0
 _NOTICE_TRIES = 5
-"""A node that will be taken away leaves no time to wait; after so many failures it seems to stay."""
+"""Preemption leaves no time to back off. After this many failures, assume that the node stays."""
 
 
 class Why(Enum):
-    """Why a run is made."""
+    """The reason for a run."""
 
     SCHEDULE = "schedule"
     RETRY = "retry"
     """The last one failed."""
     TIME_LIMIT = "time limit"
     NOTICE = "notice"
-    """Somebody said that this node will be taken away."""
+    """This node received a preemption notice."""
 
 
 BEFORE_THE_END = (Why.NOTICE, Why.TIME_LIMIT)
@@ -57,7 +57,7 @@ class Outcome(Enum):
     GONE = "gone"
     """The job has ended."""
     HARMED = "harmed"
-    """It failed, and the job may be harmed: it is not tried again before its time."""
+    """It failed and the job may be harmed, so there is no retry before the next scheduled run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,24 +67,24 @@ class Timing:
     every: float | None = None
     cron: Cron | None = None
     start_after: float | None = None
-    """From the job's begin to its first run; None: as long as between two."""
+    """The delay from the job's start to its first run; None means one interval."""
     jitter: float = 0.0
-    """Jobs with one policy are spread over so long."""
+    """Jobs with the same policy are spread over this period."""
     queue: bool = False
-    """A run that is due while the last one still goes on is made at once after it; else it is left out."""
+    """If set, a run that falls due during the previous one starts right after it instead of being skipped."""
     before_limit: float | None = None
-    """Take it so long before its time limit."""
+    """Take the job this long before its time limit."""
     on_notice: bool = False
 
     @property
     def never(self) -> bool:
-        """Nothing is to be done now, also not what was begun: the policy is paused."""
+        """The policy is paused: nothing is due, not even unfinished work."""
         return self == Timing()
 
 
 @dataclass(frozen=True, slots=True)
 class Watched:
-    """A job that runs, and when it is to be taken."""
+    """A running job and its schedule."""
 
     job: str
     incarnation: int
@@ -92,31 +92,31 @@ class Watched:
     """Ticks."""
     timing: Timing
     limit: float | None = None
-    """When its allocation ends, on the wall's clock."""
+    """When its allocation ends, on the wall clock."""
 
 
 class Past(NamedTuple):
-    """What is remembered of a job's runs; survives the runner."""
+    """A job's run history, which outlives the runner."""
 
     incarnation: int
     cursor: float
-    """On the wall's clock: times of cron up to here are done."""
+    """Cron times up to this wall-clock time are done."""
     seen: float
     """Ticks at which the job was first seen."""
     begun: float | None = None
     """Ticks at which the last run began."""
     ended: float | None = None
-    """Ticks. None while it goes on."""
+    """Ticks. None while the run is in progress."""
     failures: int = 0
-    """In a row."""
+    """Consecutive failures."""
     retry: float | None = None
     """Ticks of the next try, unless the schedule comes first."""
     warned: bool = False
     """It was taken because of its time limit."""
     noticed: bool = False
-    """It has to be taken at once."""
+    """The job needs an immediate take."""
     tries: int = 0
-    """That failed since it had to be."""
+    """Failures since it became urgent."""
 
     @classmethod
     def first(cls, job: Watched, now: Now) -> Past:
@@ -129,7 +129,7 @@ class Due(NamedTuple):
 
 
 def urgent(job: Watched, past: Past, now: Now) -> Due | None:
-    """The run before a job's node is taken away; None: nobody knows that it will be."""
+    """The run before a job loses its node; None if no such loss is expected."""
     if job.timing.never:
         return None
     if past.noticed:
@@ -146,7 +146,7 @@ def urgent(job: Watched, past: Past, now: Now) -> Due | None:
 def due(job: Watched, past: Past, now: Now) -> Due | None:
     """When the next run of a job is due, and why; None: never.
 
-    Without failures, the begins of two runs are never further apart than the interval and one run.
+    Without failures, runs start at most one interval plus one run apart.
     """
     if job.timing.never:
         return None
@@ -181,14 +181,14 @@ def _by_schedule(job: Watched, past: Past, now: Now) -> float | None:
 
 
 def _spread(job: Watched) -> float:
-    """Of each job always the same part of the jitter."""
+    """A fraction of the jitter that is constant for each job."""
     if not job.timing.jitter:
         return 0.0
     return crc32(job.job.encode()) / 2**32 * job.timing.jitter
 
 
 def begin(job: Watched, past: Past, why: Why, now: Now) -> Past:
-    """A run begins."""
+    """Record the start of a run."""
     return past._replace(
         cursor=max(past.cursor, now.wall - _spread(job)),
         begun=now.ticks,
@@ -201,7 +201,7 @@ def begin(job: Watched, past: Past, why: Why, now: Now) -> Past:
 
 
 def end(job: Watched, past: Past, why: Why, outcome: Outcome, now: Now) -> Past:
-    """A run has ended."""
+    """Record the end of a run."""
     cursor = past.cursor
     if not job.timing.queue:
         cursor = max(cursor, now.wall - _spread(job))
@@ -226,7 +226,7 @@ def end(job: Watched, past: Past, why: Why, outcome: Outcome, now: Now) -> Past:
 
 
 def clock_set(job: Watched, past: Past, now: Now) -> Past:
-    """Somebody has set the wall's clock, or may have while nobody looked."""
+    """The wall clock was set, or may have been while no runner watched."""
     cron = job.timing.cron
     if cron is None or past.noticed:
         return past
@@ -240,16 +240,16 @@ def clock_set(job: Watched, past: Past, now: Now) -> Past:
 
 
 def cut_off(past: Past, now: Now) -> Past:
-    """The runner died in the middle of a run, of which it does not know how it ended: it is made again."""
+    """The runner died during a run. Its outcome is unknown, so repeat it."""
     if past.begun is None or past.ended is not None:
         return past
     return past._replace(ended=past.begun, retry=now.ticks)
 
 
 def after_boot(past: Past, now: Now, wall: float) -> Past:
-    """Ticks began anew with the machine.
+    """Adjust for a reboot, which resets the ticks.
 
-    :param wall: when the last run began, by the wall's clock.
+    :param wall: when the last run began, by the wall clock.
     """
     begun = None if past.begun is None else now.ticks - max(0.0, now.wall - wall)
     ended = begun if past.ended is not None else None

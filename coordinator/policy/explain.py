@@ -1,4 +1,4 @@
-"""What a policy file means for the jobs that run now: next runs, the chosen interval, what retention does."""
+"""How a policy file applies to the running jobs: next runs, the chosen interval, retention."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from cw_snapshot.storage.retention import Verdict
 
 RUNS = 10
 INTERVALS = (300, 600, 1200, 1800, 3600, 7200, 14400, 28800)
-"""Seconds, of the table of what intervals cost."""
+"""The intervals of the cost table, in seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,14 +43,14 @@ class Explanation:
     interval: Choice | None = None
     """What `optimal` chose."""
     costs: list[dict[str, float]] = field(default_factory=list)
-    """For intervals in seconds: the shares of time lost to pauses, and to work done again."""
+    """Per interval in seconds: the fractions of time lost to pauses and to repeated work."""
     verdicts: list[Verdict] = field(default_factory=list)
     measured: tuple[float, float] | None = None
     """Pause and mean time between failures, in seconds, of a job with `optimal` that was taken."""
     notes: list[str] = field(default_factory=list)
     """What triggers do, and what they can't."""
     message: str = ""
-    """Of the last failure."""
+    """The message of the last failure."""
 
     def to_json(self) -> dict[str, Any]:
         chosen = self.interval
@@ -79,8 +79,8 @@ def explain(
 ) -> list[Explanation]:
     """What happens to each job.
 
-    :param memory: what is known of a job.
-    :param repository: None: nothing is said about retention.
+    :param memory: the stored history of a job.
+    :param repository: None leaves retention out.
     """
     rules = assign(document, jobs)
     return [_one(job, rules.get(job.id), memory(job.id), repository, now) for job in jobs]
@@ -123,7 +123,7 @@ def _cost(seconds: float, pause: float, mtbf: float) -> dict[str, float]:
 
 
 def next_runs(job: Watched, past: Past | None, now: Now, count: int = RUNS) -> list[Run]:
-    """The next runs of a job, if each ends well and at once."""
+    """The next runs of a job, assuming that each succeeds instantly."""
     if past is None or past.incarnation != job.incarnation:
         past = Past.first(job, now)
     runs: list[Run] = []

@@ -1,4 +1,4 @@
-"""The jobs that run and can be taken from here."""
+"""The running jobs that can be taken from this node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Tell = Callable[[str], None]
 def running_jobs(settings: Settings, now: Now, tell: Tell, ends: Ends) -> list[Job]:
     """Jobs of this node, and those on several nodes that were started from here.
 
-    :param tell: what stands in the way of one job; the others are found all the same.
+    :param tell: called with the problem of any one job; the search continues.
     """
     found = [*_of_node(JobStore(settings.state_dir), tell), *_of_nodes(settings, now, tell)]
     return [replace(job, limit=ends.of(job.labels, job.limit)) for job in found]
@@ -32,7 +32,7 @@ def _of_node(store: JobStore, tell: Tell) -> Iterator[Job]:
     for view in readable(store.names(), store.find, tell):
         record = view.record
         if view.state is JobState.RUNNING:
-            begun = record.init_starttime / _TICKS  # since boot, as proc(5) has it
+            begun = record.init_starttime / _TICKS  # since boot, see proc(5)
             yield Job(record.id, record.incarnation, begun, record.labels, limit=record.ends)
 
 
@@ -49,7 +49,7 @@ def _of_nodes(settings: Settings, now: Now, tell: Tell) -> Iterator[Job]:
     for job in known:
         if may_run(job, cluster, tell):
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())
-            # Whole seconds: the same each time.
+            # Whole seconds keep the value stable.
             yield Job(
                 job.id, job.incarnation, round(min(begun, now.ticks)), job.labels, len(job.nodes), job.ends
             )

@@ -1,7 +1,7 @@
-"""The interval at which pauses and lost work together cost least. Pure.
+"""The interval that minimises the combined cost of pauses and lost work. Pure.
 
-After J. Young (1974) and J. Daly (2006): with a pause C and a mean time between failures M, about
-sqrt(2 C M). What a restart costs does not move it.
+After J. Young (1974) and J. Daly (2006): with a pause C and a mean time between failures M, about sqrt(2 C
+M). The cost of a restart does not affect it.
 """
 
 from __future__ import annotations
@@ -10,12 +10,13 @@ import math
 from dataclasses import dataclass
 
 _STORED = 2.0
-"""At least so many times as long as a snapshot needs to be durable: it is stored beside the job."""
+"""The shortest interval, as a multiple of a snapshot's time to become durable: storing runs beside the
+job."""
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """An interval, and why it is that."""
+    """An interval and the reason for it."""
 
     seconds: float
     why: str
@@ -30,7 +31,7 @@ def best(pause: float, mtbf: float) -> float:
 
 
 def cost(interval: float, pause: float, mtbf: float) -> tuple[float, float]:
-    """Shares of the job's time that are lost to pauses, and to work done again after failures."""
+    """The fractions of the job's time lost to pauses and to repeating work after failures."""
     return pause / interval, min(1.0, interval / 2 / mtbf)
 
 
@@ -39,12 +40,12 @@ def choose(
 ) -> Choice:
     """The interval of a job.
 
-    :param pause: what its takes cost it, in seconds; None when none was made yet.
+    :param pause: the pause of its takes, in seconds; None before the first take.
     :param durable: how long a take needs until its snapshot is durable.
-    :param least, most: what the user allows.
+    :param least, most: the user's bounds.
     """
     if pause is None:
-        return Choice(least, "the least that is allowed, until a first take tells the pause")
+        return Choice(least, "the minimum, until a first take measures the pause")
     mtbf = mtbf_per_node / nodes
     ideal = best(pause, mtbf)
     on = f"{nodes} nodes" if nodes > 1 else "1 node"
@@ -53,7 +54,7 @@ def choose(
         ideal = min(_STORED * durable, most)
         return Choice(ideal, f"{why}; not less than twice the {durable:.0f} s until a snapshot is durable")
     if ideal < least:
-        return Choice(least, f"{why} would make {ideal:.0f} s, less than `min`")
+        return Choice(least, f"{why} would give {ideal:.0f} s, less than `min`")
     if ideal > most:
-        return Choice(most, f"{why} would make {ideal / 60:.0f} min, more than `max`")
+        return Choice(most, f"{why} would give {ideal / 60:.0f} min, more than `max`")
     return Choice(float(round(ideal)), why)

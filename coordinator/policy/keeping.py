@@ -1,6 +1,6 @@
-"""Which snapshots of a job are kept, and deleting the others; finding the newest good one.
+"""Applying retention to a job's snapshots, and finding the newest good one.
 
-As a program it does that for the runner, in a process of its own:
+The runner starts this module as a separate process:
 
     python -I -m cw_snapshot.coordinator.policy.keeping JOB     the retention section on stdin, as JSON
 """
@@ -29,8 +29,8 @@ from cw_snapshot.storage.retention import Candidate, RetentionPolicy, Verdict, j
 
 
 def _candidates(repository: Repository, job: str) -> list[Candidate]:
-    """The snapshots of a job as retention sees them. One whose commit is damaged is not among them: when it
-    was made is not known, and somebody should look at it.
+    """The snapshots of a job as retention sees them. Leaves out any with a damaged commit: its time is
+    unknown, and someone should inspect it.
 
     :raises UnsupportedFormatError: a newer version has made one, which may be the newest.
     """
@@ -43,12 +43,12 @@ def _candidates(repository: Repository, job: str) -> list[Candidate]:
 
 
 def verdicts(repository: Repository, job: str, policy: RetentionPolicy) -> list[Verdict]:
-    """What becomes of each snapshot of a job, from the oldest to the newest. Nothing is deleted."""
+    """The verdict on each snapshot of a job, oldest first. Deletes nothing."""
     return judge(_candidates(repository, job), policy, datetime.now(UTC))
 
 
 def newest_good(repository: Repository, job: str) -> list[SnapshotRef]:
-    """The snapshots of a job that are not marked as bad, from the newest to the oldest."""
+    """The snapshots of a job that are not marked as bad, newest first."""
     return [found.ref for found in reversed(_candidates(repository, job)) if found.good]
 
 
@@ -56,13 +56,13 @@ def keep(repository: Repository, job: str, policy: RetentionPolicy) -> list[Snap
     """Delete the snapshots of a job that no rule keeps; returns them."""
     gone = [verdict.ref for verdict in verdicts(repository, job, policy) if not verdict.stays]
     for ref in gone:
-        with suppress(SnapshotNotFoundError):  # somebody else was quicker
+        with suppress(SnapshotNotFoundError):  # already deleted
             repository.delete_snapshot(ref)
     return gone
 
 
 def main(arguments: Sequence[str]) -> int:
-    """The program."""
+    """The entry point."""
     try:
         settings = load_settings(os.environ, {})
         given: dict[str, Any] = json.load(sys.stdin)

@@ -1,6 +1,6 @@
 """What the runner remembers of each job: one small document, replaced whenever a run begins or ends.
 
-Its form: docs/internals/policy.md.
+Format: docs/internals/policy.md.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from cw_snapshot.coordinator.state import StateDamagedError, make_private, read_
 
 SCHEMA = "cw-snapshot/policy-job/1"
 REPOSITORY = "_repository"
-"""Among the jobs, it stands for the repository; no job can be called so."""
+"""The pseudo job name of the repository; no real job can have it."""
 _KEPT = timedelta(days=180)
 _USED = 5
-"""Takes whose median counts."""
+"""How many takes the median covers."""
 
 
 class Task(Enum):
-    """What the runner does with a job by its policy."""
+    """A task that a policy has the runner perform for a job."""
 
     TAKE = "take"
     VERIFY = "verify"
     DRILL = "drill"
     PRUNE = "prune"
-    """Of the repository, not of a job."""
+    """Applies to the repository, not to a job."""
 
 
 @dataclass(slots=True)
 class Story:
-    """How it went with one job. Times are seconds since 1970."""
+    """The results for one job. Times are seconds since 1970."""
 
     policy: str = ""
     begun_at: float = 0.0
@@ -49,24 +49,24 @@ class Story:
     newest: str = ""
     """The newest good snapshot, as far as the runner knows."""
     newest_at: float = 0.0
-    """When the state was that it holds; 0: there is none."""
+    """The time of the state that it holds; 0 if there is none."""
     good: int = 0
     """Takes that succeeded."""
     failed: dict[str, int] = field(default_factory=dict)
-    """Takes, verifications and drills that did not, by the code of the error."""
+    """Failed takes, verifications and drills, by error code."""
     failing: dict[str, str] = field(default_factory=dict)
-    """What does not work now, by task: the message of its last failure."""
+    """The last error message of each task that is currently failing."""
     told: list[str] = field(default_factory=list)
-    """What of that the webhook knows."""
+    """The failures already sent to the webhook."""
     pauses: list[float] = field(default_factory=list)
-    """Seconds, of the newest takes."""
+    """The pauses of the latest takes, in seconds."""
     durables: list[float] = field(default_factory=list)
     """Seconds until each was durable."""
     phases: dict[str, float] = field(default_factory=dict)
-    """Seconds that parts of the last take needed."""
+    """The duration of each part of the last take, in seconds."""
     seen_bytes: int = 0
     stored_bytes: int = 0
-    """Of the last take, after deduplication and compression."""
+    """Bytes stored by the last take, after deduplication and compression."""
     deleted: int = 0
     """Snapshots that retention has deleted."""
     verified_at: float = 0.0
@@ -75,12 +75,12 @@ class Story:
 
     @property
     def message(self) -> str:
-        """What does not work now; empty: all does."""
+        """The current failures; empty if there are none."""
         return "; ".join(f"{task}: {why}" for task, why in self.failing.items())
 
     @property
     def safe_at(self) -> float:
-        """Up to when the job's work is safe."""
+        """The time up to which the job's work is safe."""
         return max(self.newest_at, self.begun_at)
 
     def measured(self) -> Measured:
@@ -89,9 +89,9 @@ class Story:
         return Measured(median(self.pauses), median(self.durables))
 
     def took(self, snapshot: str, at: float, pause: float | None, durable: float) -> None:
-        """A take has succeeded.
+        """Record a successful take.
 
-        :param at: when the job stood still.
+        :param at: when the job was paused.
         """
         self.newest, self.newest_at = snapshot, at
         self.good += 1
@@ -100,9 +100,9 @@ class Story:
             self.durables = [*self.durables, durable][-_USED:]
 
     def failure(self, task: str, code: str, message: str) -> None:
-        """Something did not work.
+        """Record a failure.
 
-        :param task: what goes on to count as failing until it succeeds.
+        :param task: the task that counts as failing until it succeeds.
         """
         self.failed[code] = self.failed.get(code, 0) + 1
         self.failing[task] = message
@@ -114,7 +114,7 @@ _STORY = {part.name for part in fields(Story)}
 
 @dataclass(slots=True)
 class JobMemory:
-    """All that is remembered of one job."""
+    """Everything the runner remembers about one job."""
 
     pasts: dict[Task, Past] = field(default_factory=dict)
     story: Story = field(default_factory=Story)
@@ -126,20 +126,19 @@ class Memory:
     def __init__(self, state_dir: Path, boot: str) -> None:
         self._folder = state_dir / "policy" / "jobs"
         self._boot = boot
-        """Id of this boot: ticks of another one mean nothing."""
+        """The boot id. Ticks from another boot are meaningless."""
 
     def of(self, job: str, now: Now, *, runs: bool = False) -> JobMemory:
-        """What is known of a job. A document that can't be read counts as none: the job is then as one that
-        was never seen.
+        """Load a job's history. If its document is unreadable, treat the job as new.
 
-        :param runs: a runner works. Otherwise runs without an end were cut off.
+        :param runs: whether a runner is active. If not, unfinished runs were interrupted.
         """
         with suppress(StateDamagedError, KeyError, TypeError, ValueError):
             return self._parse(read_json(self._folder / f"{job}.json"), now, runs=runs)
         return JobMemory()
 
     def forget_old(self) -> None:
-        """Delete the documents of jobs that nothing was done with for long."""
+        """Delete the documents of jobs that have long been inactive."""
         with suppress(OSError):
             for path in self._folder.iterdir():
                 if time.time() - path.stat().st_mtime > _KEPT.total_seconds():

@@ -1,7 +1,7 @@
-"""What Prometheus is told: by an endpoint, or by a text file for the node exporter.
+"""Prometheus metrics, served on an endpoint or written to a text file for the node exporter.
 
 The alert that matters is on `cw_snapshot_safe_timestamp_seconds`: how much of its work would a job lose now?
-A time and not an age, so that it grows old also when the runner is dead.
+It is a timestamp rather than an age, so it goes stale even when the runner is dead.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ _JOB = ("job_id", "policy")
 """Labels. Not `job`: that is Prometheus's own."""
 
 _GAUGES = {
-    "safe_timestamp_seconds": "Up to when the job's work is safe: its newest good snapshot, or its begin.",
-    "pause_seconds": "For how long the last take stopped the job.",
+    "safe_timestamp_seconds": "Work is safe up to this time: the job's newest good snapshot or its start.",
+    "pause_seconds": "How long the last take stopped the job.",
     "durable_seconds": "How long the last take needed until its snapshot was durable.",
     "seen_bytes": "Memory that the last take read.",
-    "stored_bytes": "What it stored of that, after deduplication and compression.",
+    "stored_bytes": "Bytes that the last take stored, after deduplication and compression.",
     "verified_timestamp_seconds": "When a snapshot was last verified without a problem; 0: never.",
     "drilled_timestamp_seconds": "When a snapshot last ran in a drill; 0: never.",
     "failures_in_a_row": "Takes that failed since the last good one.",
@@ -32,11 +32,11 @@ _GAUGES = {
 
 
 _ALARMING = {"verify-failed": 0, "drill-failed": 0}
-"""Told before there is any: Prometheus sees no increase in a counter that begins with 1."""
+"""Exported before they occur: Prometheus sees no increase in a counter that starts at 1."""
 
 
 class Metrics:
-    """The numbers of all jobs that are watched."""
+    """The metrics of all watched jobs."""
 
     def __init__(self, textfile: Path | None = None) -> None:
         self._textfile = textfile
@@ -46,9 +46,9 @@ class Metrics:
         self._registry.register(self)
 
     def serve(self, address: str) -> int:
-        """Answer Prometheus at HOST:PORT; returns the port, which with 0 is any free one.
+        """Serve metrics at HOST:PORT and return the port. Port 0 picks a free one.
 
-        :raises UsageError: it is no address, or not to be had.
+        :raises UsageError: the address is invalid or unavailable.
         """
         host, _, port = address.rpartition(":")
         try:
@@ -58,7 +58,7 @@ class Metrics:
         return int(server.server_port)
 
     def update(self, memories: dict[str, JobMemory], watched: set[str]) -> None:
-        """How it went with each job that is watched."""
+        """Update the results of each watched job."""
         families = [*_families({job: memories[job] for job in sorted(watched)})]
         with self._lock:
             self._families = families
@@ -66,7 +66,7 @@ class Metrics:
             write_to_textfile(str(self._textfile), self._registry)
 
     def collect(self) -> Iterator[Metric]:
-        """For the registry."""
+        """Called by the registry."""
         with self._lock:
             yield from self._families
 

@@ -22,11 +22,11 @@ class NoMatplotlibError(CwError):
 
 
 def plot(target: Path, jobs: dict[str, tuple[float, float]]) -> None:
-    """Draw what share of its time each job loses, over the interval between two snapshots.
+    """Plot the fraction of time that each job loses against the snapshot interval.
 
-    :param target: the kind of picture is that of its ending: png, svg, pdf.
+    :param target: its suffix selects the format: png, svg, pdf.
     :param jobs: pause and mean time between failures of each, in seconds.
-    :raises NoMatplotlibError: it can't be drawn here.
+    :raises NoMatplotlibError: matplotlib is not installed.
     """
     try:
         from matplotlib import rcParams
@@ -47,7 +47,7 @@ def plot(target: Path, jobs: dict[str, tuple[float, float]]) -> None:
         ideal = best(pause, mtbf)
         axes.axvline(ideal / 60, color=drawn[0].get_color(), linestyle=":")
     axes.set(xscale="log", yscale="log", xlabel="minutes between two snapshots")
-    axes.set_ylabel("% of the time lost to pauses and to work done again")
+    axes.set_ylabel("% of the time lost to pauses and to repeated work")
     axes.legend()
     axes.grid(visible=True, which="both", alpha=0.3)
     refuse_foreign_links(target)

@@ -1,4 +1,4 @@
-"""Reading a policy file: every mistake with its line and its field."""
+"""Reading a policy file and reporting every error with its line and field."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 class PolicyFileError(CwError):
     """The policy file {path} can't be used.
 
-    Fix: put right what is named; docs/policy.md explains each word, and editors that know JSON schemas
-    check against docs/policy.schema.json.
+    Fix: correct the listed errors. docs/policy.md explains each field, and editors that support JSON Schema
+    can check against docs/policy.schema.json.
     """
 
     exit_code = ExitCode.USAGE
 
 
 class PolicyFileOpenError(CwError):
-    """Others than root can write to the policy file {path}, whose hooks would run as root.
+    """Users other than root can write to the policy file {path}, whose hooks would run as root.
 
     Fix: chown root {path}; chmod go-w {path}
     """
@@ -42,9 +42,9 @@ class PolicyFileOpenError(CwError):
 def read_policy(path: Path, *, obeyed: bool = False) -> PolicyDocument:
     """Read and check a policy file.
 
-    :param obeyed: it will be done as it says.
-    :raises PolicyFileError: with all mistakes.
-    :raises PolicyFileOpenError: others could have written what is to be done.
+    :param obeyed: the policy will be executed.
+    :raises PolicyFileError: lists all errors.
+    :raises PolicyFileOpenError: other users could have written a policy that will be executed.
     """
     try:
         if obeyed and is_foreign(check_way(path).stat()):  # before a stranger's FIFO can block us
@@ -53,7 +53,7 @@ def read_policy(path: Path, *, obeyed: bool = False) -> PolicyDocument:
             status = os.fstat(file.fileno())
             text = file.read(_LARGEST + 1)
     except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "is no text in UTF-8"
+        why = error.strerror if isinstance(error, OSError) else "is not UTF-8 text"
         raise PolicyFileError(path=path, evidence=[f"{path}: {why}"]) from error
     if obeyed and (status.st_uid not in (0, os.getuid()) or status.st_mode & _OTHERS_WRITE):
         raise PolicyFileOpenError(path=path)
@@ -63,7 +63,7 @@ def read_policy(path: Path, *, obeyed: bool = False) -> PolicyDocument:
 
 
 def parse_policy(text: str, path: Path) -> PolicyDocument:
-    """:raises PolicyFileError: with all mistakes."""
+    """:raises PolicyFileError: lists all errors."""
     try:
         root, data = read_yaml(text)
     except YamlError as error:
@@ -79,7 +79,7 @@ def parse_policy(text: str, path: Path) -> PolicyDocument:
 
 
 def _contradictions(document: PolicyDocument) -> Iterator[tuple[Place, str]]:
-    """What each part allows, and the whole does not."""
+    """Find parts that are valid alone but not in combination."""
     names: set[str] = set()
     for index, policy in enumerate(document.policies):
         if policy.name in names:
@@ -88,7 +88,7 @@ def _contradictions(document: PolicyDocument) -> Iterator[tuple[Place, str]]:
         schedule = policy.schedule or document.defaults.schedule
         triggers = document.defaults.triggers if policy.triggers is None else policy.triggers
         if schedule is None and not triggers:
-            yield ("policies", index), "has neither a schedule nor triggers, nor have the defaults"
+            yield ("policies", index), "has neither a schedule nor triggers, and the defaults have none"
 
 
 _MESSAGES = {
@@ -98,7 +98,7 @@ _MESSAGES = {
     "list_type": "is a list: write […]",
     "too_short": "is empty",
 }
-"""By pydantic's kinds, where its own words are those of a programmer."""
+"""Replacements for pydantic messages that are too technical, by error type."""
 
 
 def _message(text: str, kind: str, place: Place) -> str:
@@ -109,7 +109,7 @@ def _message(text: str, kind: str, place: Place) -> str:
 
 
 def _words() -> set[str]:
-    """All that a policy file knows, wherever they stand."""
+    """All field names of a policy file, at any depth."""
     schema = PolicyDocument.model_json_schema()
     return {word for part in (schema, *schema["$defs"].values()) for word in part.get("properties", ())}
 
@@ -128,8 +128,8 @@ def _text(path: Path, line: int | None, place: Place, what: str) -> str:
 
 
 def _find(root: yaml.Node | None, place: Place) -> tuple[int, list[int | str]]:
-    """The line of a field, or of what should have it, and the part of its place that means something to a
-    reader: pydantic also names the alternatives that it tried."""
+    """The line of a field, or of its parent if it is missing, and the part of its path that a reader would
+    recognise. pydantic's path also names the alternatives it tried."""
     if root is None:
         return 1, [*place]
     node, line, known = root, root.start_mark.line + 1, list[int | str]()

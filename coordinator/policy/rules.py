@@ -29,14 +29,13 @@ from cw_snapshot.storage.retention import RetentionPolicy
 T = TypeVar("T")
 
 _TIMEOUT = timedelta(hours=6)
-"""Long: a first snapshot of much memory through a thin line takes hours, and must not begin again and
-again."""
+"""Generous: a large first snapshot over a slow link takes hours and must not keep restarting."""
 _GRACE = timedelta(minutes=5)
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job that runs."""
+    """A running job."""
 
     id: str
     incarnation: int
@@ -45,7 +44,7 @@ class Job:
     labels: Mapping[str, str] = field(default_factory=dict)
     nodes: int = 1
     limit: float | None = None
-    """When its allocation ends, on the wall's clock."""
+    """When its allocation ends, on the wall clock."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,11 +62,11 @@ class Rules:
     queue: bool
     timeout: timedelta
     max_pause: timedelta | None
-    """None: as the settings say."""
+    """None uses the settings."""
     gpu: bool
     retention: Retention | None
     zone: str
-    """Where its days begin."""
+    """The time zone in which its days start."""
     verify: Verify | None
     drill: Drill | None
     hooks: Hooks
@@ -77,7 +76,7 @@ class Rules:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """What earlier takes of a job tell."""
+    """Measurements from a job's earlier takes."""
 
     pause: float | None = None
     durable: float = 0.0
@@ -119,7 +118,7 @@ def _rules(name: str, own: Choices, shared: Choices) -> Rules:
 
 
 def retention_policy(given: Retention | None, zone: str) -> RetentionPolicy:
-    """The rules of a retention section; without any everything stays."""
+    """The rules of a retention section; with no rules, everything stays."""
     if given is None:
         return RetentionPolicy()
     return RetentionPolicy(
@@ -135,7 +134,7 @@ def retention_policy(given: Retention | None, zone: str) -> RetentionPolicy:
 
 
 def selects(selector: Selector, job: Job) -> bool:
-    """Whether a job fits all that a selector names."""
+    """Whether a job matches every field of a selector."""
     if selector.job_id is not None:
         patterns = [selector.job_id] if isinstance(selector.job_id, str) else selector.job_id
         if not any(fnmatchcase(job.id, pattern) for pattern in patterns):
@@ -149,7 +148,7 @@ def selects(selector: Selector, job: Job) -> bool:
 
 
 def assign(document: PolicyDocument, jobs: Iterable[Job]) -> dict[str, Rules]:
-    """The rules of each job that a policy selects: the first of the file that does."""
+    """The rules for each selected job, from the first policy in the file that selects it."""
     rules = rules_of(document)
     found = {}
     for job in jobs:

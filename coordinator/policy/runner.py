@@ -1,8 +1,7 @@
-"""The runner: a thin loop around the timetables, until it is told to end.
+"""The runner: a thin loop around the timetables that runs until it is signalled to stop.
 
-It looks at the jobs and at the policy file every few seconds, starts what is due as tasks, and sleeps. What
-it remembers is written before a run begins and after it has ended, so that its successor knows whatever
-happened to it.
+Every few seconds it polls the jobs and the policy file, starts due work as tasks, and sleeps. It saves its
+state before and after each run, so a successor can take over however it exits.
 """
 
 from __future__ import annotations
@@ -31,25 +30,25 @@ from cw_snapshot.coordinator.state import make_private
 from cw_snapshot.errors import CwError, ExitCode
 
 LOOK = timedelta(seconds=5)
-"""Between two looks at the jobs and the policy file."""
+"""The polling interval for the jobs and the policy file."""
 PRUNE = timedelta(hours=25)
-"""Between two prunes of the repository. Each reads what all snapshots need, and frees what the one before has
-condemned: that has a grace of a day."""
+"""The interval between prunes. Each reads what all snapshots need and frees what the previous one
+condemned, which gives a grace period of a day."""
 _LOOKING = 100
-"""Looking takes at most one part in so many of the time of a core, however many jobs there are."""
+"""Polling uses at most 1/N of a core, however many jobs there are."""
 _LAST_TAKE = "last take"
-"""Name of tasks that take a job before its node is taken away."""
+"""Name of tasks that take a job before its node is preempted."""
 _LATE = 60.0
-"""Seconds after which it is told that takes wait for each other."""
+"""Seconds of delay after which the runner warns that takes are queueing."""
 _CHORES = 1
-"""Verifications, and drills, at the same time."""
+"""The concurrency limit for verifications, and for drills."""
 
 
 class PolicyRunsError(CwError):
-    """A policy runner works already with the state directory {state_dir}.
+    """A policy runner is already using the state directory {state_dir}.
 
-    Fix: one is enough for all policies; end the other one, or `systemctl reload cw-snapshot-policy` to make
-    it read its file again.
+    Fix: one is enough for all policies; stop the other one, or run `systemctl reload cw-snapshot-policy` to
+    make it read its file again.
     """
 
     exit_code = ExitCode.REFUSED
@@ -74,7 +73,7 @@ def only_runner(state_dir: Path) -> Iterator[None]:
 
 
 def runner_works(state_dir: Path) -> bool:
-    """Whether there is one."""
+    """Whether a runner is active."""
     try:
         with only_runner(state_dir):
             return False
@@ -84,25 +83,25 @@ def runner_works(state_dir: Path) -> bool:
 
 @dataclass(slots=True)
 class Surroundings:
-    """What the runner works with; tests and benchmarks give it others."""
+    """The runner's dependencies; tests and benchmarks replace them."""
 
     find_jobs: Callable[[Now, Callable[[str], None]], list[Job]]
-    """Is given a function that it tells what stands in the way of some."""
+    """Takes a callback to which it reports problems with individual jobs."""
     work: Callable[[PolicyDocument], Work]
     memory: Memory
     tell: Callable[[str], None]
     metrics: Callable[[dict[str, JobMemory], set[str]], None] = lambda *_: None
-    """Is told how it went with each job, and which are watched."""
+    """Receives each job's results, and which jobs are watched."""
     now: Callable[[], Now] = Now.read
     look: timedelta = LOOK
 
 
 @dataclass(slots=True)
 class Runner:
-    """Protects jobs by one policy file.
+    """Protects jobs according to one policy file.
 
-    :raises PolicyFileError, PolicyFileOpenError: when it is made with a file that can't be used. Later such a
-        file is told, and the last good one goes on to count.
+    :raises PolicyFileError, PolicyFileOpenError: the initial file is unusable. If a reload fails, the runner
+        logs that and keeps the last good file.
     """
 
     path: Path
@@ -111,7 +110,7 @@ class Runner:
     _stamp: tuple[int, int, int] | None = field(init=False)
     _tables: dict[Task, Timetable] = field(init=False)
     _memories: dict[str, JobMemory] = field(default_factory=dict)
-    """Of what is watched, or still under way."""
+    """For jobs that are watched or have a run in progress."""
     _rules: dict[str, Rules] = field(default_factory=dict)
     _work: Work = field(init=False)
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
@@ -124,11 +123,11 @@ class Runner:
     _begun: float = field(init=False)
     """Ticks."""
     _noticed: bool = False
-    """A notice came before the first look."""
+    """A notice came before the first poll."""
     _crowded: bool = False
-    """Takes wait for each other."""
+    """Takes are queueing."""
     _wrong: list[str] = field(default_factory=list)
-    """What the last look has told."""
+    """The problems that the last poll reported."""
 
     def __post_init__(self) -> None:
         self._stamp = _stamp(self.path)
@@ -140,9 +139,9 @@ class Runner:
         self._begun = self.around.now().ticks
 
     async def run(self) -> None:
-        """Work until SIGTERM or SIGINT. Takes under way are then given up, which lets their jobs go on.
+        """Run until SIGTERM or SIGINT, then abort running takes, which resumes their jobs.
 
-        Those before a node is taken away are awaited, until a second signal: it may be what shuts us down.
+        Preemption takes may finish unless a second signal arrives: the preemption may be what shuts us down.
         """
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -154,7 +153,7 @@ class Runner:
                 self._woken.clear()
                 if not self._looking and (self._reload or time.monotonic() >= self._next_look):
                     self._looking = True
-                    self._begin(self._look())  # nodes may answer slowly; what is due does not wait for them
+                    self._begin(self._look())  # nodes may answer slowly; due work does not wait for them
                 self._start_due()
                 await self._sleep()
         finally:
@@ -171,12 +170,12 @@ class Runner:
         self._woken.set()
 
     def reload(self) -> None:
-        """Read the policy file again. Runs that go on are not touched."""
+        """Reload the policy file. Runs in progress are unaffected."""
         self._reload = True
         self._woken.set()
 
     def notice(self) -> None:
-        """This node will be taken away."""
+        """Handle a preemption notice for this node."""
         self._noticed = self._next_look == 0  # the jobs are not known yet
         if self._noticed:
             return
@@ -196,7 +195,7 @@ class Runner:
         task.add_done_callback(self._tasks.discard)
 
     async def _look(self) -> None:
-        """Look at the file and at the jobs."""
+        """Poll the policy file and the jobs."""
         begun = time.process_time()
         try:
             await self._look_once()
@@ -218,13 +217,13 @@ class Runner:
             jobs = await asyncio.to_thread(self.around.find_jobs, self.around.now(), wrong.append)
             self._watch(jobs, self.around.now())
         except (CwError, OSError) as error:
-            wrong.append(f"jobs can't be looked for: {error}")
+            wrong.append(f"jobs can't be listed: {error}")
         try:
             self.around.metrics(self._memories, set(self._tables[Task.TAKE].jobs))
         except OSError as error:
             wrong.append(f"metrics can't be written: {error}")
         for line in wrong:
-            if line not in self._wrong:  # not with each look
+            if line not in self._wrong:  # not on every poll
                 self.around.tell(line)
         self._wrong = wrong
 
@@ -240,7 +239,7 @@ class Runner:
         self.around.tell(f"read {self.path}")
 
     def _watch(self, jobs: Sequence[Job], now: Now) -> None:
-        """Give the timetables the jobs that run, each with what its policy says."""
+        """Pass the running jobs and their policies to the timetables."""
         before = set(self._tables[Task.TAKE].jobs)
         self._rules = assign(self._document, jobs)
         watched: dict[Task, dict[str, Watched]] = {task: {} for task in Task}
@@ -291,11 +290,11 @@ class Runner:
                 self._begin(self._do(task, start, self._rules[start.job]), last)
 
     def _notice_crowd(self, start: Start, now: Now) -> None:
-        late = min(start.late, now.ticks - self._begun)  # what was missed before is no crowd
+        late = min(start.late, now.ticks - self._begun)  # earlier misses are not queueing
         if late > _LATE and not self._crowded:
             self.around.tell(
-                f"{start.job} is taken {late:.0f} s late: {self._document.parallel} takes are made at the "
-                "same time at most; raise `parallel`, or the intervals"
+                f"{start.job} is taken {late:.0f} s late: at most {self._document.parallel} takes run at "
+                "once; raise `parallel`, or the intervals"
             )
         self._crowded = late > _LATE
 
@@ -319,10 +318,10 @@ class Runner:
         try:
             self.around.memory.save(job, memory, now)
         except (CwError, OSError) as error:
-            self.around.tell(f"{job}: what is known of it can't be written down: {error}")
+            self.around.tell(f"{job}: its history can't be saved: {error}")
 
     async def _sleep(self) -> None:
-        """Until something is due, has ended, or it is time to look."""
+        """Sleep until a run is due, a run ends, or it is time to poll."""
         now = self.around.now()
         wakes = [t for table in self._tables.values() if (t := table.wakes()) is not None]
         waits = [ticks - now.ticks for ticks in wakes]
@@ -333,7 +332,7 @@ class Runner:
 
 
 def _stamp(path: Path) -> tuple[int, int, int] | None:
-    """What changes when a file does."""
+    """A value that changes whenever the file does."""
     try:
         found = path.stat()
     except OSError:

@@ -1,4 +1,4 @@
-"""Prints the JSON schema of the policy file, by which editors check it: docs/policy.schema.json."""
+"""Prints the JSON schema of the policy file for editors: docs/policy.schema.json."""
 
 from __future__ import annotations
 

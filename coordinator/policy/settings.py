@@ -1,4 +1,4 @@
-"""The settings of what a policy does."""
+"""The settings that a policy runs with."""
 
 from __future__ import annotations
 

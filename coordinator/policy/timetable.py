@@ -1,12 +1,12 @@
-"""Which jobs are taken now. Knows no clock, no process and no file: it is told, and answers.
+"""Decides which jobs to take now. Uses no clock, process or file: the caller supplies all input.
 
-    watch         these jobs run, and are to be taken so
-    start_due     which are to be taken now
+    watch         set the running jobs and their schedules
+    start_due     return the jobs to take now
     ended         a run has ended
-    notice        this node will be taken away
+    notice        this node will be preempted
 
-Invariant: a job is in `running` from the answer of `start_due` that names it until `ended`, and is named by
-no other answer meanwhile: there are never two runs of one job.
+Invariant: a job is in `running` from when `start_due` returns it until `ended`, and `start_due` does not
+return it again meanwhile. So a job never has two runs at once.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _SET = 1.0
 
 
 class Start(NamedTuple):
-    """A run that is to be made now."""
+    """A run to start now."""
 
     job: str
     why: Why
@@ -35,28 +35,28 @@ class Start(NamedTuple):
 class Timetable:
     """When each of many jobs is taken.
 
-    :param parallel: so many runs at the same time at most; those before a node is taken away do not wait.
+    :param parallel: the maximum number of concurrent runs; preemption runs never wait.
     """
 
     def __init__(self, parallel: int) -> None:
         self.parallel = parallel
         self.jobs: dict[str, Watched] = {}
         self.pasts: dict[str, Past] = {}
-        """Of the jobs that are watched, and of runs that go on."""
+        """For watched jobs and runs in progress."""
         self.running: dict[str, Start] = {}
         self._heap: list[tuple[float, int, str, Why]] = []
-        """Ticks, number, job. Entries that are no longer true stay until they come up."""
+        """Ticks, number, job. Stale entries stay until they reach the top."""
         self._count = 0
         self._true: dict[str, int] = {}
-        """Of each job, the number of the entry that is true."""
+        """The number of each job's current entry."""
         self._urgent: dict[str, Due] = {}
-        """Runs before a node is taken away."""
+        """Runs before a node is preempted."""
         self._offset: float | None = None
 
     def watch(self, jobs: Mapping[str, Watched], pasts: Mapping[str, Past], now: Now) -> None:
-        """From now on these jobs are watched, and no others. Runs that go on are not touched.
+        """Replace the set of watched jobs. Runs in progress are unaffected.
 
-        :param pasts: what is remembered of jobs that were not watched until now.
+        :param pasts: the history of newly watched jobs.
         """
         self._notice_clock(now)
         for job in self.jobs.keys() - jobs.keys():
@@ -76,7 +76,7 @@ class Timetable:
             self._plan(job, now)
 
     def start_due(self, now: Now) -> list[Start]:
-        """The runs that are to be made now, the one that was due first before the others."""
+        """The runs to start now, most overdue first."""
         self._notice_clock(now)
         started = []
         for job, found in [*self._urgent.items()]:
@@ -104,12 +104,12 @@ class Timetable:
             del self.pasts[job]
             return
         past = self.pasts[job]
-        if past.begun is not None:  # else it was restored meanwhile, and this was a run of what it was before
+        if past.begun is not None:  # otherwise the job was restored, and this run was of its old incarnation
             self.pasts[job] = due.end(self.jobs[job], past, start.why, outcome, now)
         self._plan(job, now)
 
     def notice(self, now: Now) -> list[str]:
-        """This node will be taken away: every job whose policy says so is taken at once."""
+        """This node will be preempted: every job whose policy says so is taken at once."""
         told = [job for job, watched in self.jobs.items() if watched.timing.on_notice]
         for job in told:
             self.pasts[job] = self.pasts[job]._replace(noticed=True, retry=None, tries=0)
@@ -124,7 +124,7 @@ class Timetable:
         return min(times, default=None)
 
     def _next(self) -> float | None:
-        """Ticks of the first entry of the heap that is still true."""
+        """Ticks of the first entry of the heap that is still current."""
         while self._heap:
             ticks, number, job, _ = self._heap[0]
             if self._true.get(job) == number:

@@ -1,4 +1,4 @@
-"""Tells a webhook of an event, in a process of its own: it may answer as slowly as it likes.
+"""Sends an event to a webhook from a separate process, so that a slow reply blocks nothing.
 
 python -I -m cw_snapshot.coordinator.policy.webhook      `url` and `event` on stdin, as JSON
 """
@@ -11,8 +11,8 @@ import urllib.request
 
 
 def main() -> None:
-    """The program. What is wrong is told on stderr."""
-    given = json.load(sys.stdin)  # not in the words of the command: an address may hold a secret
+    """The entry point. Reports errors on stderr."""
+    given = json.load(sys.stdin)  # not in argv: a URL may hold a secret
     request = urllib.request.Request(  # noqa: S310  # the policy file allows no other addresses
         given["url"], json.dumps(given["event"]).encode(), {"Content-Type": "application/json"}
     )

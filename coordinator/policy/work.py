@@ -1,7 +1,7 @@
 """What a policy does with a job: hooks, the take, retention, verification, drills, notices.
 
-Every command is a process of its own (:mod:`commands`). Nothing here raises: what goes wrong is told, counted
-in the job's story and answered as an outcome.
+Every command is a separate process (:mod:`commands`). Nothing here raises: failures are logged, counted in
+the job's story and returned as an outcome.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ _KEEPING = (*OURS[:-1], "cw_snapshot.coordinator.policy.keeping")
 _POST = (*OURS[:-1], "cw_snapshot.coordinator.policy.webhook")
 _RETENTION = "retention"
 _TRIED = (ExitCode.INTEGRITY, ExitCode.ABORTED, ExitCode.REFUSED)
-"""How a verification or drill ends that says something about the snapshot; a store that is away does not."""
+"""Results of a verification or drill that reflect on the snapshot. An unreachable store does not."""
 _NOT_HERE = ("no-room-for-drill", "not-isolated", "gpus-differ")
 _KEEP = timedelta(minutes=30)
-"""For retention: a listing, and a deletion for each snapshot that goes."""
+"""The time limit for retention: one listing, plus one deletion per expired snapshot."""
 _CHORE = timedelta(days=1)
-"""For a verification, a drill or a prune, which read what snapshots have."""
+"""The time limit for a verification, drill or prune, which read snapshot contents."""
 _WEBHOOK = timedelta(seconds=10)
 _OTHERS = timedelta(seconds=3)
-"""For the end of a hook that took too long: it has no job to let go, and a node may be going away."""
+"""How long a timed-out hook gets to exit. It has no job to resume, and the node may be about to go."""
 _GONE = {"job-ended", "job-not-running", "job-not-found", "tree-gone"}
 
 Tell = Callable[[str], None]
@@ -49,34 +49,34 @@ Tell = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class _Run:
-    """Something that is done for a job."""
+    """One task for one job."""
 
     task: str
-    """A word of :class:`Task`, or retention."""
+    """A value of :class:`Task`, or retention."""
     job: str
     rules: Rules
     why: str
     story: Story
 
     def event(self, event: str, **more: Any) -> dict[str, Any]:
-        """What hooks and webhooks are told."""
+        """The event sent to hooks and webhooks."""
         known = {"job": self.job, "policy": self.rules.policy, "why": self.why}
         return {"schema": SCHEMA, "event": event, **known, **more}
 
 
 class Work(ABC):
-    """How the runner does what is due."""
+    """How the runner performs due tasks."""
 
     @abstractmethod
     async def do(self, task: Task, job: str, rules: Rules, why: Why, story: Story) -> Outcome:
-        """Do a task for a job, write down in its story how it went, and say it.
+        """Perform a task for a job, record the result in its story, and log it.
 
-        Raises nothing but CancelledError: then everything that it has begun is given up in good order.
+        Raises only CancelledError, after cleanly aborting everything it started.
         """
 
 
 class RealWork(Work):
-    """Takes, verifies and restores with commands of ours.
+    """Takes, verifies and restores with our own commands.
 
     :param settings: what the commands get, with the store of the policy file.
     :param config: the configuration file that was named instead of the usual one.
@@ -120,7 +120,7 @@ class RealWork(Work):
                 busy = ended.error == "busy"
                 what = "another operation is under way; trying again soon" if busy else ended.message
                 self._tell(f"{job}: {what}")
-                if rules.hooks.before:  # what they have begun, somebody has to end
+                if rules.hooks.before:  # what these hooks started still has to be ended
                     await self._on_error(run, run.event("error", code=ended.error, message=ended.message))
                 return Outcome.BUSY if busy else Outcome.GONE
             await self._failed(run, ended.error, ended.message)
@@ -149,7 +149,7 @@ class RealWork(Work):
             await self._keep(run, run.rules.retention)
 
     def _warn(self, job: str, report: Mapping[str, Any]) -> None:
-        """Log the findings of a take, except kinds that the take before had too."""
+        """Log the findings of a take, except kinds that the previous take also had."""
         parts = [report, *report.get("node_facts", {}).values()]
         found = together(Finding.from_json(one) for part in parts for one in part.get("findings", []))
         for finding in found:
@@ -176,14 +176,14 @@ class RealWork(Work):
         story, rules = run.story, run.rules
         words = [*PATIENT, run.task, f"latest:{run.job}", "--json"]
         if run.task == Task.VERIFY.value:
-            # Each time other chunks, so that in the end all were read.
+            # Pick different chunks each time, so that all are read eventually.
             sample = rules.verify.sample if rules.verify else 1.0
             words += ["--sample", str(sample), "--seed", str(int(time.time())), "--mark"]
         elif rules.drill is not None:
             words += ["--for", f"{rules.drill.run_for.total_seconds():f}"]
         ended = await commands.run(words, self._environment, _CHORE)
         if ended.error == "snapshot-not-found":
-            return Outcome.GOOD  # there is nothing yet; its next turn comes
+            return Outcome.GOOD  # no snapshot yet; wait for the next turn
         snapshot = str(ended.document.get("snapshot", ""))
         if ended.code == ExitCode.OK:
             if run.task == Task.VERIFY.value:
@@ -192,7 +192,7 @@ class RealWork(Work):
                     story.newest, story.newest_at = snapshot, snapshot_time(snapshot).timestamp()
             else:
                 story.drilled_at = time.time()
-            self._tell(f"{run.job}: {run.task} of {snapshot} went well")
+            self._tell(f"{run.job}: {run.task} of {snapshot} succeeded")
             await self._worked(run)
             return Outcome.GOOD
         message = "; ".join(ended.document.get("problems", [])) or ended.message
@@ -233,9 +233,9 @@ class RealWork(Work):
             self._tell(f"{run.job}: {failed}")
 
     async def _worked(self, run: _Run, **more: Any) -> None:
-        """Say so where it did not work before.
+        """Report recovery if the task was failing.
 
-        :param more: of a take, for its event.
+        :param more: extra fields for a take's event.
         """
         run.story.failing.pop(run.task, None)
         if run.task in run.story.told:
@@ -245,7 +245,7 @@ class RealWork(Work):
             await self._notify(run, run.event("after", **more))
 
     async def _hooks(self, hooks: Sequence[Command], run: _Run, event: Mapping[str, Any]) -> str:
-        """Run hooks one after the other; returns what is wrong with the first that fails."""
+        """Run hooks in order; returns the error of the first that fails."""
         deadline = run.rules.hooks.deadline
         for hook in hooks:
             words = ["/bin/sh", "-c", hook] if isinstance(hook, str) else hook
@@ -256,13 +256,13 @@ class RealWork(Work):
         return ""
 
     async def _notify(self, run: _Run, event: Mapping[str, Any]) -> bool:
-        """Whether the webhook was told."""
+        """Notify the webhook; returns whether that worked."""
         if run.rules.notify is None:
             return False
         given = {"url": run.rules.notify.webhook, "event": event}
         ended = await commands.run(_POST, self._environment, _WEBHOOK, given, _OTHERS)
         if ended.timed_out or ended.code:
             how = "it did not answer" if ended.timed_out else ended.message
-            self._tell(f"{run.job}: the webhook was not told: {how}")
+            self._tell(f"{run.job}: the webhook was not notified: {how}")
             return False
         return True

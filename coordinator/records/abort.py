@@ -1,4 +1,4 @@
-"""Ending an operation that runs, or waiting for it: through its command, which lets the job go."""
+"""Aborting or waiting for a running operation through its command, which releases the job."""
 
 from __future__ import annotations
 
@@ -26,29 +26,29 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _POLL = timedelta(milliseconds=200)
 _GO_AWAY = timedelta(seconds=5)
-"""A command whose operation has ended says so and exits; a program that uses us as a library does not."""
+"""A command reports and exits when its operation ends; a program that uses us as a library does not."""
 
 
 class OperationEndedError(CwError):
     """Operation {operation} has ended already: {outcome}.
 
-    Fix: nothing is left to be aborted; `cw-snapshot status --all` tells of all operations.
+    Fix: there is nothing to abort; `cw-snapshot status --all` lists all operations.
     """
 
     exit_code = ExitCode.REFUSED
 
 
 class AbortedTooLateError(CwError):
-    """Operation {operation} could not be aborted any more: it has succeeded.
+    """It is too late to abort operation {operation}: it has succeeded.
 
-    Fix: what it has made can be undone: `cw-snapshot rm` deletes a snapshot, `cw-snapshot stop` ends a job.
+    Fix: you can undo it: `cw-snapshot rm` deletes a snapshot, `cw-snapshot stop` ends a job.
     """
 
     exit_code = ExitCode.REFUSED
 
 
 class OperationElsewhereError(CwError):
-    """Operation {operation} was begun on {host}, and can be seen from there only.
+    """Operation {operation} started on {host} and is visible only there.
 
     Fix: run this command on {host}.
     """
@@ -66,23 +66,23 @@ class OperationPartError(CwError):
 
 
 class OperationDiedError(CwError):
-    """The command of operation {operation} has died without a word{phase}. {state}
+    """The command of operation {operation} died without recording an outcome{phase}. {state}
 
-    Fix: `cw-snapshot doctor` tells what is left on this machine, `doctor --fix` puts it right; an agent
-    does so when it is started.
+    Fix: `cw-snapshot doctor` shows leftovers on this machine, and `doctor --fix` cleans them up. An agent
+    does the same when it starts.
     """
 
     exit_code = ExitCode.ABORTED
 
 
 _STATE = {
-    "take": "Its job goes on: guards and agents see to that. There is no snapshot, unless `list` shows it.",
-    "restore": "What it had made is ended by guards and agents, unless all was let go: `ps` tells.",
+    "take": "Guards and agents resume its job. There is no snapshot, unless `list` shows it.",
+    "restore": "Guards and agents kill what it started, unless the whole job had resumed: check `ps`.",
 }
 
 
 def ended_in(record: dict[str, Any]) -> str:
-    """The outcome of an operation that has ended, for people."""
+    """The outcome of a finished operation, as readable text."""
     if record["outcome"] == "ok":
         return "it succeeded"
     return f"{record['outcome']}, exit code {record.get('exit_code', '?')}"
@@ -105,7 +105,7 @@ def _command_of(folder: Path) -> Iterator[tuple[int, bool]]:
             fd = os.pidfd_open(command["pid"])
         except ProcessLookupError:
             fd = -1
-        # The descriptor first: whoever has the pid now is the one that it names.
+        # Open the pidfd before checking, so that it refers to the process we check.
         if fd >= 0 and not lives(**command):
             os.close(fd)
             fd = -1
@@ -147,7 +147,7 @@ def abort(folder: Path) -> dict[str, Any]:
     with _command_of(folder) as (command, runs):
         if not runs:
             raise OperationEndedError(operation=folder.name, outcome=ended_in(read_record(folder)))
-        with suppress(ProcessLookupError):  # it ends by itself
+        with suppress(ProcessLookupError):  # it is already exiting
             signal.pidfd_send_signal(command, signal.SIGTERM)
         _await(folder, command)
     record = _outcome(folder)
@@ -168,7 +168,7 @@ def wait(folder: Path) -> dict[str, Any]:
 
 
 def _await(folder: Path, command: int) -> None:
-    """Until the command has ended, or has not though its operation has."""
+    """Wait until the command exits, or until it has outlived its operation."""
     gone = select.poll()
     gone.register(command, select.POLLIN)
     ended: float | None = None

@@ -1,4 +1,4 @@
-"""What earlier takes of this node tell about the next one, from the records of operations."""
+"""Predictions for the next take, from this node's records of earlier takes."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from cw_snapshot.coordinator.state import StateDamagedError, read_json
 from cw_snapshot.snapshot.cost.predict import Rates
 
 ASSUMED_RATE_OF_CORE = 80 << 20
-"""Bytes per second that one core reads, hashes and compresses beside a job that computes, when no
-earlier take tells: tensors, of which little is known or zero. Conservative."""
+"""Bytes per second that one core reads, hashes and compresses beside a busy job, if there is no history.
+Conservative: assumes tensors with few known or zero pages."""
 _LOOKED_AT = 200
-"""Newest records that are looked at: 0.1 ms each."""
+"""How many recent records to read, at 0.1 ms each."""
 _USED = 5
-"""Newest takes that count; their median is used."""
+"""How many recent takes the median covers."""
 _LEAST_FOR_RATE = 64 << 20
-"""Bytes of a take. What a smaller one takes is mostly the same for any size."""
+"""The smallest take that counts, in bytes. Fixed costs dominate smaller ones."""
 _LEAST_FOR_FACTOR = 3
-"""Fewer pauses than that say nothing: each may have met a busy moment."""
+"""Fewer pauses than this prove nothing: each may have hit a busy moment."""
 _LARGEST_FACTOR = 2.0
 
 
@@ -36,13 +36,13 @@ class PastTake:
     store_seconds: float
     """From the end of the pause to the commit."""
     pause_ratio: float | None
-    """Actual pause against the model's, without what history had added to it."""
+    """The actual pause relative to the model's prediction, before any correction from history."""
     gpu_pace: float | None = None
     """Seconds that a byte of GPU memory took to the host and back."""
 
 
 def past_takes(state_dir: Path) -> Iterator[PastTake]:
-    """Takes that succeeded on this node, from the newest to the oldest."""
+    """Takes that succeeded on this node, newest first."""
     folder = state_dir / "operations"
     names = sorted((p.name for p in folder.glob("*-take-*")), reverse=True) if folder.is_dir() else []
     for name in names[:_LOOKED_AT]:
@@ -68,13 +68,13 @@ def _past_take(record: Any) -> PastTake | None:
             _pause_ratio(result),
             _gpu_pace(result),
         )
-    except (KeyError, TypeError):  # of a version that kept less
+    except (KeyError, TypeError):  # written by a version that recorded less
         return None
 
 
 def _pause_ratio(result: Mapping[str, Any]) -> float | None:
     actual, predicted = result["pause_seconds"], result["predicted"]
-    # A GPU's memory takes its own time, of which the model knows nothing.
+    # The model does not cover the time to copy GPU memory.
     if actual is None or predicted is None or "held" in result.get("pause_parts_seconds", {}):
         return None
     modelled = predicted["pause_seconds"] / predicted["rates"]["pause_factor"]
@@ -91,7 +91,7 @@ def _gpu_pace(result: Mapping[str, Any]) -> float | None:
 def rates(takes: Sequence[PastTake], job: str, repository: str | None, cores: int) -> Rates:
     """What to expect of the next take of `job` into `repository`.
 
-    :param takes: from the newest to the oldest.
+    :param takes: newest first.
     """
     of_job = [t for t in takes if t.job == job and t.repository == (repository or t.repository)][:_USED]
     into = [t for t in takes if t.repository == repository][:_USED]

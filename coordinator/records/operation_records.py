@@ -1,6 +1,6 @@
-"""Reading the records of operations: finding one, how it stands, and which are kept.
+"""Reading operation records: lookup, status and retention.
 
-Form of the records: docs/internals/operations.md.
+Format: docs/internals/operations.md.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ from cw_snapshot.snapshot.kernel.procfs import boot_id
 
 RECORD = "operation.json"
 PROGRESS = "progress.json"
-"""How far it is, beside the record while it runs. Not in it: a record is replaced with care, twice; this
-each second, and may be lost."""
+"""The progress file of a running operation. The record is written durably, twice; this separate file is
+written every second and may be lost."""
 
 RUNNING, DIED, ELSEWHERE = "running", "died", "elsewhere"
 _TIME = "%Y%m%dT%H%M%SZ"
 _TIME_LENGTH = len("20260131T235959Z")
 _NAME = re.compile(r"\d{8}T\d{6}Z-[a-z]+-[0-9a-f]{8}(\.\d+)?")
 _TOLD = 5
-"""Operations that are named when the one that was asked for is not there."""
+"""How many operations to suggest when the requested one does not exist."""
 _LOOK_SECONDS = 0.05
 _BEGINS = timedelta(minutes=1)
-"""A folder without a record that is younger is of an operation that is just beginning."""
+"""A younger folder without a record belongs to an operation that is just starting."""
 
 
 class OperationNotFoundError(CwError):
     """There is no operation {wanted!r}{more}.
 
-    Fix: name one by its id, a unique beginning of it, `latest`, or `latest:JOB`.
+    Fix: name one by its id, a unique prefix of it, `latest`, or `latest:JOB`.
     """
 
     exit_code = ExitCode.NOT_FOUND
@@ -60,7 +60,7 @@ def folder_of(state_dir: Path) -> Path:
 
 
 def host() -> str:
-    """The name of this machine, as records have it."""
+    """The name of this machine, as stored in records."""
     return platform.node() or "unknown"
 
 
@@ -70,9 +70,9 @@ def is_part(name: str) -> bool:
 
 
 def find_operation(state_dir: Path, wanted: str) -> Path:
-    """The folder of an operation: by id or a unique beginning of one, `latest`, `latest:JOB`.
+    """The folder of an operation: by id or a unique prefix of one, `latest`, `latest:JOB`.
 
-    A node's part of an operation is found where no whole one fits.
+    A node's part of an operation matches only if no whole operation does.
 
     :raises OperationNotFoundError: none, or several.
     """
@@ -97,7 +97,7 @@ def _fitting(kept: list[Path], wanted: str) -> list[Path]:
 
 
 def by_age(state_dir: Path) -> list[Path]:
-    """All records, from the oldest; within a second by their last change."""
+    """All records, oldest first; within one second, by modification time."""
     folder = folder_of(state_dir)
     if not folder.is_dir():
         return []
@@ -117,7 +117,7 @@ def read_record(folder: Path) -> dict[str, Any]:
 
 
 def read_progress(folder: Path) -> dict[str, Any]:
-    """How far an operation is that runs, or was when its command died; empty when it is not known."""
+    """An operation's progress, now or when its command died; empty if unknown."""
     return _read(folder / PROGRESS)
 
 
@@ -136,7 +136,7 @@ def operation_of_snapshot(state_dir: Path, snapshot: str) -> dict[str, Any] | No
 
 
 def _takes(state_dir: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
-    """Folder and record of each take whose command was here, from the newest. A node's part of a take does
+    """Folder and record of each take whose command ran here, newest first. A node's part of a take does
     not know how the whole ended."""
     for folder in reversed(by_age(state_dir)):
         if not is_part(folder.name) and (record := read_record(folder)).get("kind") == "take":
@@ -144,10 +144,10 @@ def _takes(state_dir: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
 
 
 def ended_with(state_dir: Path, job: str, since: str) -> str | None:
-    """The snapshot with which a take has ended a job (`take --stop`). A take that is about to say so is
-    waited for.
+    """The snapshot of the take that stopped a job (`take --stop`). Waits for a take that is about to record
+    this.
 
-    :param since: begin of the job, in UTC and ISO 8601.
+    :param since: the job's start time, in UTC and ISO 8601.
     """
     for folder, record in _takes(state_dir):
         if record["job"] != job or record["begun"] < since:
@@ -169,8 +169,8 @@ def last_durable(state_dir: Path, job: str) -> float | None:
 
 
 def standing(record: Mapping[str, Any]) -> str:
-    """How an operation stands: its outcome, `running`, `died` when its command ended without a word, or
-    `elsewhere` when that runs, or ran, on another machine or in another container."""
+    """An operation's status: its outcome, `running`, `died` if its command exited without recording one,
+    or `elsewhere` if the command runs or ran on another machine or in another container."""
     if record.get("outcome") != RUNNING:
         return str(record.get("outcome", "unknown"))
     command = record.get("command")
@@ -184,7 +184,7 @@ def standing(record: Mapping[str, Any]) -> str:
 
 
 def running_restore(state_dir: Path, job: str) -> str | None:
-    """The operation that restores a job here just now."""
+    """The operation that is restoring a job here now."""
     for folder in by_age(state_dir):
         if "-restore-" in folder.name and not is_part(folder.name):
             record = read_record(folder)
@@ -198,8 +198,8 @@ def to_forget(
 ) -> list[str]:
     """Which records are deleted: all but the newest `most`, and those older than `longest`.
 
-    :param names: of all records; what is not named like one is nobody's business.
-    :param keep: of one that would be deleted: whether it is kept all the same.
+    :param names: the names of all records; names of any other form are ignored.
+    :param keep: says whether to keep a record that would otherwise be deleted.
     """
     ours = sorted(name for name in names if _NAME.fullmatch(name))
     oldest = f"{now.astimezone(UTC) - longest:{_TIME}}"
@@ -209,7 +209,7 @@ def to_forget(
 
 
 def forget_old(state_dir: Path, most: int, longest: timedelta) -> None:
-    """Delete old records; never that of an operation that runs. Best effort."""
+    """Delete old records; never that of a running operation. Best effort."""
     folder = folder_of(state_dir)
 
     def runs(name: str) -> bool:
@@ -228,7 +228,7 @@ def forget_old(state_dir: Path, most: int, longest: timedelta) -> None:
 
 
 def summary(folder: Path) -> dict[str, Any]:
-    """An operation as `status --json` tells of it: the record without its result, and how far it is."""
+    """An operation as `status --json` reports it: the record without its result, plus its progress."""
     record = read_record(folder)
     stands = standing(record)
     at = read_progress(folder)

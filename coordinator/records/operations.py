@@ -1,6 +1,6 @@
-"""Recording an operation while it happens: who, when, what, how far, outcome, and logs when it failed.
+"""Recording an operation while it happens: who, when, what, progress, outcome, and logs when it failed.
 
-Reading the records: :mod:`operation_records`. Their form: docs/internals/operations.md.
+Reading the records: :mod:`operation_records`. Format: docs/internals/operations.md.
 """
 
 from __future__ import annotations
@@ -42,34 +42,34 @@ class Operation:
     kind: str
     job: str
     folder: Path
-    """Kept: the record, and logs when it failed."""
+    """Holds the record, and the logs after a failure."""
     result: dict[str, Any] = field(default_factory=dict)
     unwritten: str = ""
     """Why the record of the outcome could not be written; empty when it was."""
     node: str = field(default_factory=host)
-    """Of an operation on one node."""
+    """The node of a single-node operation."""
     _progress: ProgressFile = field(init=False)
 
     def __post_init__(self) -> None:
         self._progress = ProgressFile(self.folder / PROGRESS)
 
     def phase(self, name: str) -> None:
-        """A phase begins. Told to whoever looks at the record; raises nothing, and is quick."""
+        """Publish the start of a phase to readers of the record. Fast, and never raises."""
         self._progress.phase(name)
 
     def progress(self, done: int, total: int, node: str | None = None) -> None:
-        """So many bytes of a phase are done, on a node."""
+        """Publish how many bytes of a phase a node has completed."""
         self._progress.done(node or self.node, done, total)
 
     def keep_log(self, log: Path | None, error: BaseException) -> None:
         """Save criu's log from the work folder, if there is one yet, and name it in the error.
 
-        Raises nothing: what follows lets the job go on.
+        Never raises, because the caller still has to resume the job.
         """
         try:
             if log is None:
                 return
-            # The folder belongs to the job's user where criu runs as that one: no link of his is followed.
+            # If criu runs as the job's user, that user owns the folder, so follow no links.
             with open_log(log) as source, (self.folder / log.name).open("wb") as target:
                 shutil.copyfileobj(source, target)
             told = f"criu's log: {self.folder / log.name}"
@@ -84,7 +84,7 @@ class Operation:
 def open_log(path: Path) -> BinaryIO:
     """Open a log that its writer may have replaced by anything.
 
-    :raises OSError: it is no plain file.
+    :raises OSError: it is not a regular file.
     """
     fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     if not stat.S_ISREG(os.fstat(fd).st_mode):
@@ -94,7 +94,7 @@ def open_log(path: Path) -> BinaryIO:
 
 
 def new_name(kind: str) -> str:
-    """Name of a new operation: its time, then chance."""
+    """Name of a new operation: the time plus a random suffix."""
     return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{kind}-{secrets.token_hex(4)}"
 
 
@@ -110,9 +110,9 @@ def operation(
 ) -> Iterator[Operation]:
     """Record an operation from its beginning to its outcome.
 
-    :param details: what was asked for: `options` of the command, and what else belongs to it.
-    :param nodes: on which it is; None for this one.
-    :param name: of an operation that begins somewhere else; None for a new one.
+    :param details: the request: the command's `options` and any related fields.
+    :param nodes: the nodes it runs on; None for this one.
+    :param name: the name of an operation started elsewhere; None for a new one.
     """
     name = name or new_name(kind)
     folder = make_private(folder_of(settings.state_dir) / name)
@@ -158,14 +158,14 @@ def operation(
 
 
 def _exit_code(error: BaseException) -> int:
-    """With which the command ends."""
+    """The command's exit code."""
     if isinstance(error, CwError):
         return int(error.exit_code)
     return int(ExitCode.ABORTED if isinstance(error, KeyboardInterrupt) else ExitCode.INTERNAL)
 
 
 def _write_outcome(op: Operation, record: dict[str, Any]) -> None:
-    """The record at the end; what was done counts, whether or not it can be written down."""
+    """Write the final record. The operation's result stands even if this fails."""
     record["ended"] = now_text()
     record["phase"] = op._progress.phase_name
     record["result"] = op.result

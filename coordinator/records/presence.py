@@ -1,7 +1,8 @@
-"""Whether a process that somebody has written down still runs.
+"""Whether a recorded process is still running.
 
-A pid counts in one pid namespace. Where a state directory is shared by containers, or a job asks for itself,
-records name pids of namespaces that we can't look into: there only a lock tells, which ends with its holder.
+A pid is valid in only one pid namespace. If containers share a state directory, or a job asks about itself,
+records name pids in namespaces that we can't see. Then the only evidence is a lock, which is released when
+its holder exits.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ RUNNING_LOCK = "running"
 
 
 def space_of(pid: int) -> int:
-    """Inode of the pid namespace of a process; 0 when it has just ended."""
+    """Inode of the pid namespace of a process; 0 when it has just exited."""
     with suppress(procfs.ProcessGoneError, PermissionError):
         return procfs.namespace(pid, "pid")
     return 0
@@ -43,8 +44,8 @@ def lives(pid: int, starttime: int, boot: str, space: int = 0) -> bool:
 
 
 def is_locked(status: Path) -> bool | None:
-    """Whether the cw-init lives that will write this status file, wherever it is. None: it has no lock, as
-    those of older versions."""
+    """Whether the cw-init that will write this status file is alive, in any namespace. None if it has no
+    lock, as in older versions."""
     try:
         fd = os.open(status.with_name(RUNNING_LOCK), os.O_RDWR | os.O_CLOEXEC)
     except OSError:
@@ -61,16 +62,16 @@ def is_locked(status: Path) -> bool | None:
 
 
 def lives_out_of_sight(status: Path, log: Path) -> bool:
-    """Whether a job runs whose cw-init we don't see, or not as what it was written down.
+    """Whether a job is running although we can't see its cw-init, or not under the recorded identity.
 
-    :param log: of its output; tells of jobs that were started before there was a lock.
+    :param log: its output log; the evidence for jobs started by versions without the lock.
     """
     locked = is_locked(status)
     return _is_written(log) if locked is None else locked
 
 
 def _is_written(path: Path) -> bool:
-    """Whether anybody on this machine has a file open for writing: then there is no read lease of it
+    """Whether any process on this machine has the file open for writing, which prevents a read lease
     (fcntl(2), F_SETLEASE)."""
     with suppress(OSError):
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)

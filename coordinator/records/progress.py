@@ -1,4 +1,4 @@
-"""How far an operation is, kept in a file that others may look at while it runs."""
+"""An operation's progress, in a file that others can read while it runs."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from typing import Any
 from cw_snapshot.coordinator.records.jobs import now_text
 
 EVERY = timedelta(seconds=1)
-"""At most so often it is written."""
+"""The minimum interval between writes."""
 
 
 class ProgressFile:
-    """Phase and bytes of each node. Methods are cheap and raise nothing: the job waits.
+    """Phase and bytes of each node. Methods are cheap and never raise, because the job is waiting.
 
-    The first change is written at once, the others by a thread, at most one each `every`; the newest is
-    always written in the end. Replaced as a whole, and not forced to the disk: after a power cut nobody
-    needs it.
+    The first change is written immediately. A thread writes later ones, at most once per `every`, and always
+    writes the newest eventually. The file is replaced whole but not synced: nobody needs it after a power
+    cut.
     """
 
     def __init__(self, path: Path, every: timedelta = EVERY) -> None:
@@ -37,19 +37,19 @@ class ProgressFile:
         self.phase_name = ""
 
     def phase(self, name: str) -> None:
-        """A phase begins, on all nodes."""
+        """Record the start of a phase on all nodes."""
         with self._lock:
             self.phase_name, self._begun = name, now_text()
             self._nodes = {}
         if self._first:
-            # No thread yet: what follows on one node measures how the machine forks.
+            # No thread yet: on one node, the next step measures how this machine forks.
             self._first = False
             self._write()
             return
         self._note()
 
     def done(self, node: str, done: int, total: int) -> None:
-        """A node has done so many bytes of a phase."""
+        """Record how many bytes of a phase a node has completed."""
         with self._lock:
             self._nodes[node] = {"done_bytes": done, "total_bytes": total}
         self._note()
@@ -85,14 +85,14 @@ class ProgressFile:
             with os.fdopen(fd, "w") as file:
                 json.dump(document, file, indent=1)
             temporary.replace(self._path)
-        except OSError:  # a full disk must not end a take
+        except OSError:  # a full disk must not fail a take
             with suppress(OSError):
                 temporary.unlink(missing_ok=True)
 
     def close(self, *, remove: bool) -> None:
         """The operation has ended.
 
-        :param remove: the file too: its record tells all.
+        :param remove: also delete the file, because the record has everything.
         """
         self._closed.set()
         self._changed.set()

@@ -11,9 +11,9 @@ from cw_snapshot.coordinator.records.operation_records import host
 
 
 def who(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
-    """User, uid and host of this command; `sudo_user` when somebody called it by sudo.
+    """User, uid and host of this command; `sudo_user` if it runs under sudo.
 
-    What sudo says is a variable of root's environment: a hint for people, no evidence against anybody.
+    sudo's value is only a variable in root's environment: a hint, not proof.
 
     :param environment: None for ours.
     """
