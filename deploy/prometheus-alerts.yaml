@@ -14,7 +14,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.job_id }} would lose {{ $value | humanizeDuration }} of work"
-          description: "`cw-snapshot policy explain FILE --job {{ $labels.job_id }}` tells why there is no newer snapshot."
+          description: "`cw-snapshot policy explain FILE --job {{ $labels.job_id }}` shows why there is no newer snapshot."
       - alert: SnapshotsFail
         expr: cw_snapshot_failures_in_a_row >= 3
         labels: {severity: warn}
