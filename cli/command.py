@@ -16,7 +16,7 @@ import click
 from cw_snapshot.cli.given_path import GivenPath
 from cw_snapshot.cli.streams import Output
 from cw_snapshot.cli.tables import printable
-from cw_snapshot.coordinator.records.jobs import JobStore
+from cw_snapshot.coordinator.records.cluster_records import JobRecords
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.coordinator.state import make_private, require_root
 from cw_snapshot.coordinator.state_rights import secure_state_dir
@@ -42,10 +42,10 @@ class Context:
     config: Path | None = None
     """The configuration file that was named instead of the usual one."""
 
-    def store(self) -> JobStore:
+    def store(self) -> JobRecords:
         require_root()
         secure_state_dir(make_private(self.settings.state_dir))
-        return JobStore(self.settings.state_dir)
+        return JobRecords(self.settings.state_dir)
 
     def repository(self) -> Repository:
         from cw_snapshot.cli.passphrases import ask_passphrase, can_ask

@@ -9,7 +9,7 @@ from datetime import timedelta
 import click
 
 from cw_snapshot.cli.command import Context, arguments, command, settings_options
-from cw_snapshot.cli.progress import RestoreDisplay
+from cw_snapshot.cli.progress import Display
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 
@@ -60,7 +60,7 @@ def drill_command(context: Context, run_for: str, snapshot: str) -> None:
         except OSError as error:
             raise UsageError(what=f"{words[0]} can't be started: {error.strerror}") from error
     repository = context.repository()
-    with RestoreDisplay() as display:
+    with Display() as display:
         report = drill(snapshot, repository, context.settings, limit, display)
 
     def text() -> None:

@@ -16,7 +16,6 @@ from cw_snapshot.cli.tables import print_table, size_text
 from cw_snapshot.coordinator.lead.cluster import ask_all
 from cw_snapshot.coordinator.node import links
 from cw_snapshot.coordinator.node.links import NicUse
-from cw_snapshot.coordinator.records.cluster_records import ClusterJobs
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.native import net_plugin
 
@@ -66,7 +65,7 @@ def links_command(context: Context, watch: bool, plugin: bool, job: str | None) 
 
 def _ask(context: Context, job: str) -> tuple[list[NicUse], list[str]]:
     """The links of all ranks, and why those of some are not known."""
-    cluster_job = ClusterJobs(context.settings.state_dir).find(job)
+    cluster_job = context.store().on_nodes(job)
     processes: dict[str, list[dict[str, Any]]] = {}
     silent = []
     if cluster_job is None:

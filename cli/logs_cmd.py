@@ -21,7 +21,7 @@ from cw_snapshot.coordinator.node.logs import (
     read_log,
     read_to_present_end,
 )
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 _POLL = timedelta(milliseconds=200)
@@ -51,7 +51,7 @@ def logs_command(
     if following and context.json:
         raise UsageError(what="--json is one document, and --follow has no end; give one of them")
     store = context.store()
-    known = ClusterJobs(context.settings.state_dir).named(job, store)
+    known = store.on_nodes(job)
     if known is not None:
         with _reads_of(context, known, nodes) as reads:
             _print(context, job, reads, following=following, tail=tail)
@@ -68,7 +68,7 @@ def follow_output(context: Context, job: str, begin: int | None) -> None:
     :param begin: offset in its log; None, for a job on several nodes: where their logs end now.
     """
     store = context.store()
-    known = ClusterJobs(context.settings.state_dir).named(job, store)
+    known = store.on_nodes(job)
     if known is not None:
         with _reads_of(context, known, ()) as reads:
             _print(context, job, reads, following=True, tail=0 if begin is None else None)

@@ -7,7 +7,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from cw_snapshot.cli.command import note
-from cw_snapshot.storage.writer import WriteStats
 
 if TYPE_CHECKING:  # rich costs 30 ms, and scripts have no terminal
     from rich.progress import Progress, TaskID
@@ -64,25 +63,3 @@ class Display:
     def bytes_done(self, done: int, total: int) -> None:
         if self._bar is not None and self._task is not None:
             self._bar.update(self._task, completed=done, total=total)
-
-
-class TakeDisplay(Display):
-    """Progress of a take."""
-
-    def __enter__(self) -> TakeDisplay:
-        super().__enter__()
-        return self
-
-    def pages(self, stats: WriteStats, total: int) -> None:
-        self.bytes_done(stats.seen_bytes, total)
-
-
-class RestoreDisplay(Display):
-    """Progress of a restore."""
-
-    def __enter__(self) -> RestoreDisplay:
-        super().__enter__()
-        return self
-
-    def pages(self, done: int, total: int) -> None:
-        self.bytes_done(done, total)

@@ -8,7 +8,7 @@ import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.tables import cut, print_table
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob
 from cw_snapshot.coordinator.records.jobs import JobState, JobView, readable, to_json
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel import tree
@@ -74,7 +74,8 @@ def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[
 @click.option("--all", "-a", "everything", is_flag=True, help="Also jobs that have ended.")
 def ps_command(context: Context, everything: bool) -> None:
     """List the jobs of this node, and those that were started on nodes of a cluster."""
-    store, on_nodes = context.store(), ClusterJobs(context.settings.state_dir)
+    store = context.store()
+    on_nodes = store.cluster
     found = readable(store.names(), store.find, note)
     views = [v for v in found if everything or v.runs]
 

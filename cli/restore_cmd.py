@@ -4,24 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from cw_snapshot.cli.command import Command, Context, absolute, command, note, settings_options
 from cw_snapshot.cli.nodes_option import NodeNames
-from cw_snapshot.cli.progress import RestoreDisplay
+from cw_snapshot.cli.progress import Display
 from cw_snapshot.cli.tables import printable, size_text
-from cw_snapshot.coordinator.lead.placement import member_names
-from cw_snapshot.coordinator.lead.restore import RestoreReport, RestoreRequest, restore
+from cw_snapshot.coordinator.lead.finding import site_on
+from cw_snapshot.coordinator.lead.reports import RestoreReport
+from cw_snapshot.coordinator.lead.requests import RestoreRequest
+from cw_snapshot.coordinator.lead.restore import restore
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.files.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, together
 from cw_snapshot.storage.marks import bad_snapshots
-from cw_snapshot.storage.repository import Repository
-
-if TYPE_CHECKING:
-    from cw_snapshot.coordinator.lead.cluster_restore import ClusterRestoreRequest
 
 
 def parse_files(text: str) -> tuple[FilePolicy, Path | None]:
@@ -64,8 +62,14 @@ def join_redirect(args: list[str]) -> list[str]:
 
 
 def _print_plan(report: RestoreReport) -> None:
-    click.echo(f"{report.snapshot} of job {report.job} can be restored here")
-    print_decisions(report.to_json())
+    if not report.in_cluster:
+        click.echo(f"{report.snapshot} of job {report.job} can be restored here")
+        print_decisions(report.to_json())
+        return
+    click.echo(f"{report.snapshot}: job {report.job} can be restored")
+    for tree, facts in zip(report.trees, report.node_facts.values(), strict=True):
+        click.echo(f"  {tree_text(tree)}")
+        print_decisions(facts, "    ")
 
 
 def print_decisions(facts: Mapping[str, Any], indent: str = "  ") -> None:
@@ -88,11 +92,14 @@ def tree_text(tree: Mapping[str, Any]) -> str:
 
 
 def _print_report(report: RestoreReport) -> None:
-    click.echo(
-        f"job {report.job} runs again as incarnation {report.incarnation}, pid {report.pid}, log {report.log}"
-    )
-    parts = ", ".join(f"{name} {seconds:.2f} s" for name, seconds in report.times.items())
-    click.echo(f"  {size_text(report.poured_bytes)} restored: {parts}")
+    runs = f"job {report.job} runs again as incarnation {report.incarnation}"
+    if report.in_cluster:
+        click.echo("\n  ".join([f"{report.snapshot}: {runs}", *map(tree_text, report.trees)]))
+        return
+    facts = report.to_json()
+    click.echo(f"{runs}, pid {facts['pid']}, log {facts['log']}")
+    parts = ", ".join(f"{name} {seconds:.2f} s" for name, seconds in facts["phase_seconds"].items())
+    click.echo(f"  {size_text(facts['poured_bytes'])} restored: {parts}")
 
 
 @command(
@@ -145,53 +152,12 @@ def restore_command(
     ref = repository.find(snapshot)
     if ref in bad_snapshots(repository, ref.job):
         note(f"warning: {ref.snapshot} is marked as damaged; `cw-snapshot verify` tells what is wrong")
-    if nodes is not None:
-        # Slow to import, and not needed on one node.
-        from cw_snapshot.coordinator.lead.cluster_restore import ClusterRestoreRequest
-
-        request = ClusterRestoreRequest(ref, nodes, policy, folder, assume_dead)
-        _on_nodes(context, request, repository, plan_only=plan)
-        return
-    with RestoreDisplay() as display:
-        local = RestoreRequest(ref, policy, folder)
-        report = restore(local, store, repository, context.settings, display, plan_only=plan)
+    request, site = RestoreRequest(ref, policy, folder, assume_dead), site_on(nodes, store, context.settings)
+    with Display() as display:
+        report = restore(request, site, repository, display, plan_only=plan)
     if plan:
         context.answer("restore-plan", report.to_json(), lambda: _print_plan(report))
         return
     for line in report.notes:
         note(f"note: {line}")
     context.emit("restore", report.to_json(), lambda: _print_report(report))
-
-
-def _on_nodes(
-    context: Context, request: ClusterRestoreRequest, repository: Repository, *, plan_only: bool
-) -> None:
-    from cw_snapshot.coordinator.lead import cluster_restore
-
-    report = cluster_restore.restore(
-        request,
-        context.cluster(),
-        repository,
-        context.settings.repository or "",
-        context.settings,
-        lambda *_: None,
-        plan_only=plan_only,
-    )
-
-    names = member_names([tree["to"] for tree in report.trees])
-    for member, facts in report.node_facts.items():
-        for line in facts.get("notes", []):
-            note(f"note: {member}: {line}")
-
-    def text() -> None:
-        verb = "can be restored" if plan_only else f"runs again as incarnation {report.incarnation}"
-        click.echo(f"{report.snapshot}: job {report.job} {verb}")
-        for tree in report.trees:
-            click.echo(f"  {tree_text(tree)}")
-            if plan_only:
-                print_decisions(report.node_facts[names[tree["tree"]]], "    ")
-
-    if plan_only:
-        context.answer("restore-plan", report.to_json(), text)
-    else:
-        context.emit("restore", report.to_json(), text)

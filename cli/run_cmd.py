@@ -10,7 +10,6 @@ import click
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.start_options import start_options, tell_start
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
-from cw_snapshot.coordinator.records.cluster_records import ClusterJobs
 from cw_snapshot.coordinator.records.jobs import JobState, wait
 from cw_snapshot.errors import ExitCode, UsageError
 
@@ -78,7 +77,7 @@ def run_command(
 
 
 def _refuse_if_on_nodes(context: Context, job: str) -> None:
-    known = ClusterJobs(context.settings.state_dir).find(job)
+    known = context.store().cluster.find(job)
     if known is None:
         return
     if context.settings.cluster is None:
@@ -104,7 +103,7 @@ def _on_nodes(
     from cw_snapshot.coordinator.lead import cluster_jobs, cluster_wait
 
     cluster = context.cluster()
-    jobs = ClusterJobs(context.settings.state_dir)
+    jobs = context.store().cluster
     job = cluster_jobs.start(cluster, jobs, request, nodes, environment, interface)
     document = {"job": job.id, "incarnation": job.incarnation, "nodes": job.nodes}
     context.emit("run", document, lambda: click.echo(f"{job.id} runs on {', '.join(job.nodes)}"))

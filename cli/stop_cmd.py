@@ -6,7 +6,6 @@ import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.records.cluster_records import ClusterJobs
 from cw_snapshot.coordinator.records.jobs import stop, to_json
 from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
 from cw_snapshot.coordinator.settings import parse_duration
@@ -42,14 +41,13 @@ def stop_command(context: Context, grace: str | None, assume_dead: tuple[str, ..
     store = context.store()
     if (operation := running_restore(context.settings.state_dir, job)) is not None:
         raise JobIsRestoredError(job=job, operation=operation)
-    on_nodes = ClusterJobs(context.settings.state_dir)
-    known = on_nodes.named(job, store)
+    known = store.on_nodes(job)
     if known is not None or (context.settings.cluster is not None and not store.knows(job)):
         from cw_snapshot.coordinator.lead.cluster_jobs import end
 
         trees = end(job, known.nodes if known else [], context.cluster(), limit, assume_dead)
         if known is not None:
-            on_nodes.note_stop(known)
+            store.cluster.note_stop(known)
         if trees or known is not None:
             nodes = [node for node, _ in trees]
             document = {"job": job, "nodes": nodes, "exit_codes": [facts.exit_code for _, facts in trees]}

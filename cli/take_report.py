@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from cw_snapshot.cli.tables import print_table, printable, size_text
-from cw_snapshot.coordinator.node.take_report import Collapsing, TakeReport
+from cw_snapshot.coordinator.lead.reports import TakePlan, TakeReport
+from cw_snapshot.coordinator.node.take_report import Collapsing, TreeReport
 from cw_snapshot.snapshot.cost.predict import JobFacts, PauseParts, Prediction
 from cw_snapshot.snapshot.findings import together
-
-if TYPE_CHECKING:  # takes of jobs on one node need none of the network's libraries
-    from cw_snapshot.coordinator.lead.cluster_plan import ClusterTakePlan
 
 _LEAST_SHOWN = 50e-6
 """Seconds of a part of the pause that are worth a line."""
@@ -110,7 +109,14 @@ def compared_lines(compared: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
         yield f"{title:<14}{text(pair['actual']):<12}{', '.join(told)}"
 
 
-def print_plan(report: TakeReport) -> None:
+def print_plan(plan: TakePlan) -> None:
+    if plan.local:
+        print_tree_plan(plan.local)
+    else:
+        _print_nodes_plan(plan)
+
+
+def print_tree_plan(report: TreeReport) -> None:
     p = report.predicted
     assert p is not None
     click.echo(f"job           {report.job}: {p.facts.processes} processes, {p.facts.threads} threads")
@@ -125,7 +131,7 @@ def print_plan(report: TakeReport) -> None:
         click.echo("findings      none")
 
 
-def print_nodes_plan(plan: ClusterTakePlan) -> None:
+def _print_nodes_plan(plan: TakePlan) -> None:
     """A line for each node: with their parts, the plans of many would be pages."""
     nodes = "1 node" if len(plan.nodes) == 1 else f"{len(plan.nodes)} nodes"
     click.echo(f"job           {plan.job} on {nodes}")
@@ -155,6 +161,19 @@ def gpu_lines(times: Mapping[str, float]) -> Iterator[str]:
 
 
 def print_report(report: TakeReport) -> None:
+    if report.local:
+        print_tree_report(replace(report.local, snapshot=report.snapshot))
+        return
+    pause = "was stopped" if report.pause_seconds is None else f"paused {seconds_text(report.pause_seconds)}"
+    nodes = "1 node" if len(report.nodes) == 1 else f"{len(report.nodes)} nodes"
+    click.echo(f"{report.snapshot}: job {report.job} on {nodes} {pause}")
+    for line in gpu_lines(max(report.node_times.values(), key=lambda times: times.get("went", 0.0))):
+        click.echo(f"  {line}")
+    seen, stored = (size_text(report.pages[key]) for key in ("seen_bytes", "stored_bytes"))
+    click.echo(f"  {seen} seen, {stored} stored; durable after {seconds_text(report.durable_seconds)}")
+
+
+def print_tree_report(report: TreeReport) -> None:
     if report.pause_seconds is None:
         click.echo(f"{report.snapshot}: job {report.job} was stopped after its snapshot was durable")
     else:

@@ -8,7 +8,6 @@ import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.coordinator.records import abort
-from cw_snapshot.coordinator.records.cluster_records import ClusterJobs
 from cw_snapshot.coordinator.records.jobs import BadIdentityError, JobNotFoundError, JobState, to_json, wait
 from cw_snapshot.coordinator.records.operation_records import OperationNotFoundError, find_operation
 from cw_snapshot.errors import CwError, ExitCode
@@ -49,7 +48,7 @@ def wait_command(context: Context, what: str) -> int:
     """
     store = context.store()
     with suppress(JobNotFoundError, BadIdentityError):
-        known = ClusterJobs(context.settings.state_dir).named(what, store)
+        known = store.on_nodes(what)
         if known is not None:
             from cw_snapshot.coordinator.lead import cluster_wait
 

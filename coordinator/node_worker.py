@@ -2,7 +2,9 @@
 
 import sys
 
+from cw_snapshot.coordinator.limits import forbid_core_dumps
 from cw_snapshot.coordinator.node.worker import main
 
 if __name__ == "__main__":
+    forbid_core_dumps()
     sys.exit(main(sys.argv[1:]))

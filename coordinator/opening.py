@@ -77,6 +77,11 @@ def repository_url(settings: Settings) -> str:
     return settings.repository
 
 
+def repository_name(settings: Settings) -> str | None:
+    """The repository as records name it: without the options of its address."""
+    return settings.repository.partition("?")[0] if settings.repository else None
+
+
 def open_repository(settings: Settings, asked: Sequence[Passphrase] = ()) -> Repository:
     """Open the configured repository.
 

@@ -15,7 +15,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.records.jobs import JobRecord, JobState, JobStore
+from cw_snapshot.coordinator.records.cluster_records import JobRecords
+from cw_snapshot.coordinator.records.jobs import JobRecord, JobState
 from cw_snapshot.snapshot import work_folder
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.memory import shadows
@@ -175,8 +176,8 @@ class Engine:
     # -- what is there ------------------------------------------------------------------
 
     @property
-    def store(self) -> JobStore:
-        return JobStore(self.state)
+    def store(self) -> JobRecords:
+        return JobRecords(self.state)
 
     def root(self, name: str) -> int:
         return self.store.running(name).root_pid

@@ -10,36 +10,27 @@ from datetime import timedelta
 
 import pytest
 
-from cw_snapshot.coordinator.lead.take import TakeReport, TakeRequest, take
-from cw_snapshot.coordinator.records.jobs import JobRecord
+from cw_snapshot.coordinator.lead.reports import TakeReport
+from cw_snapshot.coordinator.lead.requests import TakeRequest
+from cw_snapshot.coordinator.lead.site import Quiet
+from cw_snapshot.coordinator.lead.take import take
+from cw_snapshot.coordinator.lead.this_machine import ThisMachine
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.memory.journal import Fault
 from cw_snapshot.snapshot.take import NodeTake
 from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.writer import WriteStats
 from tests.engine import Engine
-
-
-class Quiet:
-    """Progress that nobody sees."""
-
-    def phase(self, name: str) -> None: ...
-    def pages(self, stats: WriteStats, total: int) -> None: ...
 
 
 def take_here(
     engine: Engine, name: str, *, root: int | None = None, fault: Fault | None = None
 ) -> TakeReport:
     """Take a job, or the tree below `root`, which the engine has not started."""
-    record: JobRecord | None = None
-    if root is None:
-        record = engine.store.running(name)
-        root = record.root_pid
     settings = Settings(
         state_dir=engine.state, repository=str(engine.repository), max_pause=timedelta(seconds=30)
     )
-    request = TakeRequest(name, root, record, fault=fault)
-    return take(request, engine.store, Repository.open(engine.repository), settings, Quiet())
+    request = TakeRequest(name, root or 0, fault=fault)
+    return take(request, ThisMachine(engine.store, settings), Repository.open(engine.repository), Quiet())
 
 
 def after(monkeypatch: pytest.MonkeyPatch, phase: str, act: Callable[[], object]) -> None:

@@ -6,14 +6,16 @@ import json
 import secrets
 import subprocess
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 
 from cw_snapshot.coordinator.drill.isolation import empty_folders
-from cw_snapshot.coordinator.lead import cluster_restore
+from cw_snapshot.coordinator.lead.agent_site import AgentSite
 from cw_snapshot.coordinator.lead.cluster import Cluster
-from cw_snapshot.coordinator.lead.cluster_restore import ClusterRestoreRequest
+from cw_snapshot.coordinator.lead.requests import RestoreRequest
+from cw_snapshot.coordinator.lead.restore import restore
+from cw_snapshot.coordinator.lead.site import Progress, Quiet, Site
 from cw_snapshot.coordinator.node.storing import share_memory, tree_writer
+from cw_snapshot.coordinator.records.cluster_records import JobRecords
 from cw_snapshot.coordinator.records.jobs import JobStore, tree_store
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
@@ -57,11 +59,11 @@ def local_copy(repository: Repository, commit: Commit, folder: Path, settings: S
 
 
 def restore_on_lab(
-    commit: Commit, repository: Repository, url: str, settings: Settings
+    commit: Commit, repository: Repository, settings: Settings
 ) -> tuple[list[JobStore], list[str]]:
     """Restore a job on as many nodes of a new lab as it had trees. Only where nothing of it can get out.
 
-    :param url: of the repository, as the nodes reach it.
+    :param settings: name the repository as the nodes reach it.
     :returns: the records of its trees, and files that had to be used as they are now.
     """
     empty_folders([Path("/run/netns"), Path("/run/cw-snapshot")])
@@ -74,24 +76,17 @@ def restore_on_lab(
     nodes = [node["node"] for node in json.loads(done.stdout)["nodes"]]
     lab = Path("/run/cw-snapshot/labs") / _LAB
     cluster = Cluster.load(lab / "cluster.json")
-    changed = _restore(commit, repository, url, settings, cluster, nodes)
+    site = AgentSite(JobRecords(settings.state_dir), settings, nodes, cluster)
+    changed = restore_anyhow(commit, site, repository, Quiet())
     return [tree_store(lab / "nodes" / node, number) for number, node in enumerate(nodes)], changed
 
 
-def _restore(
-    commit: Commit,
-    repository: Repository,
-    url: str,
-    settings: Settings,
-    cluster: Cluster,
-    nodes: Sequence[str],
-) -> list[str]:
+def restore_anyhow(commit: Commit, site: Site, repository: Repository, progress: Progress) -> list[str]:
     """Cut files back where that is possible, else use them as they are; returns what was said of those."""
     changed: list[str] = []
     for files in (FilePolicy.REWIND, FilePolicy.KEEP):
-        request = ClusterRestoreRequest(commit.ref, nodes, files)
         try:
-            cluster_restore.restore(request, cluster, repository, url, settings, lambda *_: None)
+            restore(RestoreRequest(commit.ref, files), site, repository, progress)
             break
         except CwError as error:
             if files is FilePolicy.KEEP or error.code != "files-differ":

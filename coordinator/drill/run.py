@@ -26,16 +26,16 @@ from typing import Any
 
 from cw_snapshot.coordinator.drill.host_store import OutsideBackend, leave_network
 from cw_snapshot.coordinator.drill.isolation import Cover, isolate_files, own_addresses
-from cw_snapshot.coordinator.drill.lab import local_copy, restore_on_lab
+from cw_snapshot.coordinator.drill.lab import local_copy, restore_anyhow, restore_on_lab
 from cw_snapshot.coordinator.drill.watch import DrillReport, watch
-from cw_snapshot.coordinator.lead.restore import RestoreProgress, RestoreRequest, is_of_cluster, restore
+from cw_snapshot.coordinator.lead.site import Progress
+from cw_snapshot.coordinator.lead.this_machine import ThisMachine, is_of_cluster
 from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.records.cluster_records import JobRecords
 from cw_snapshot.coordinator.records.jobs import JobStore
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import make_private
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.files.rules import FilePolicy
-from cw_snapshot.snapshot.files.survey import FilesDifferError
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import TreeGoneError
@@ -97,7 +97,7 @@ def isolated_command(words: Sequence[str]) -> list[str]:
 
 
 def drill(
-    token: str, opened: Repository, settings: Settings, run_for: timedelta, progress: RestoreProgress
+    token: str, opened: Repository, settings: Settings, run_for: timedelta, progress: Progress
 ) -> DrillReport:
     """Restore a snapshot, watch it run, and end it. Only behind :func:`isolated_command`.
 
@@ -123,10 +123,10 @@ def drill(
     inside = replace(settings, state_dir=folder, repository=url)
     if is_of_cluster(commit):
         own_addresses([])
-        stores, report.changed_files = restore_on_lab(commit, repository, url, inside)
+        stores, report.changed_files = restore_on_lab(commit, repository, inside)
     else:
         stores = [JobStore(folder)]
-        report.changed_files = _restore(commit, repository, inside, progress)
+        report.changed_files = _restore_here(commit, repository, inside, progress)
     report.restore_seconds = round(time.monotonic() - begun, 3)
     for store in stores:  # they have the score that the job had
         with suppress(TreeGoneError, ProcessGoneError):
@@ -144,19 +144,11 @@ def drill(
     return report
 
 
-def _restore(
-    commit: Commit, repository: Repository, settings: Settings, progress: RestoreProgress
+def _restore_here(
+    commit: Commit, repository: Repository, settings: Settings, progress: Progress
 ) -> list[str]:
-    """Restore a job of one node. Files are cut back where that is possible, else used as they are; returns
-    what was said of those."""
     own_addresses(_addresses(open_tree(repository, commit.nodes[0].ref).metadata["sockets"]))
-    store, changed = JobStore(settings.state_dir), list[str]()
-    try:
-        restore(RestoreRequest(commit.ref, FilePolicy.REWIND), store, repository, settings, progress)
-    except FilesDifferError as error:
-        changed = error.evidence
-        restore(RestoreRequest(commit.ref, FilePolicy.KEEP), store, repository, settings, progress)
-    return changed
+    return restore_anyhow(commit, ThisMachine(JobRecords(settings.state_dir), settings), repository, progress)
 
 
 def _forget_old(drills: Path) -> None:

@@ -6,38 +6,23 @@ import asyncio
 import queue
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any
 
 import grpc
 
 from cw_snapshot.coordinator.lead.cluster import AgentClient
 from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.links import Arrived, BytesDone, Ended, Links
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.protocol.wire.broker import answer
 from cw_snapshot.coordinator.protocol.wire.event_loop import event_loop, wait_for
-from cw_snapshot.errors import CwError
+from cw_snapshot.coordinator.protocol.wire.orders import answer_of
+from cw_snapshot.errors import CwError, InternalError
 from cw_snapshot.storage.interfaces import ChunkBroker
 
 
-@dataclass(frozen=True, slots=True)
-class Ended:
-    """The stream of a node has ended."""
-
-    error: CwError | None
-    """Why, if not in good order."""
-
-
-@dataclass(frozen=True, slots=True)
-class Arrived:
-    """Something came from a node."""
-
-    node: str
-    what: wire.Vote | wire.Progress | Ended
-
-
-class NodeLinks:
+class NodeLinks(Links):
     """Streams to all nodes of an operation, by the names that the barrier has for them: a node that has
     several trees of the job gets a stream for each. Claims of chunks are answered as they come."""
 
@@ -45,7 +30,7 @@ class NodeLinks:
         self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin], broker: ChunkBroker
     ) -> None:
         self.inbox: queue.Queue[Arrived] = queue.Queue()
-        self._epoch = next(iter(begins.values())).epoch
+        self.epoch = next(iter(begins.values())).epoch
         self._broker = broker
         self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None]] = {m: asyncio.Queue() for m in clients}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -53,7 +38,7 @@ class NodeLinks:
 
     def tell(self, phase: Phase) -> None:
         """A phase, to every node."""
-        self._send(wire.ToNode(command=wire.Command(epoch=self._epoch, phase=phase.value)))
+        self._send(wire.ToNode(command=wire.Command(epoch=self.epoch, phase=phase.value)))
 
     def finish(self, *, durable: bool) -> None:
         """The end in good order, to every node."""
@@ -89,12 +74,15 @@ class NodeLinks:
             async for message in call:
                 kind = message.WhichOneof("body")
                 if kind == "vote":
-                    self.inbox.put(Arrived(member, message.vote))
+                    self.inbox.put(Arrived(member, answer_of(message.vote, member)))
                 elif kind == "progress":
-                    self.inbox.put(Arrived(member, message.progress))
+                    done = BytesDone(message.progress.done_bytes, message.progress.total_bytes)
+                    self.inbox.put(Arrived(member, done))
                 elif kind == "claim":
                     claims = answer(self._broker, message.claim)
                     self._outboxes[member].put_nowait(wire.ToNode(claims=claims))
         except grpc.RpcError as failure:
             error = client.told(failure)
+        except ValueError as unreadable:
+            error = InternalError(what=f"{member} sent a vote that can't be read: {unreadable}")
         self.inbox.put(Arrived(member, Ended(error)))

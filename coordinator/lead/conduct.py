@@ -3,35 +3,48 @@
 from __future__ import annotations
 
 import gc
-import json
 import queue
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
+from itertools import pairwise
 from typing import Any
 
-from cw_snapshot.coordinator.lead.agent_links import Arrived, Ended, NodeLinks
-from cw_snapshot.coordinator.protocol.barrier import Barrier, Outcome, Phase, Vote
-from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire import remote_errors
-from cw_snapshot.coordinator.signals import InterruptedBySignalError
+from cw_snapshot.coordinator.protocol.barrier import Barrier, Outcome, Phase
+from cw_snapshot.coordinator.protocol.links import Answer, Arrived, BytesDone, Ended, Facts, Links
+from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals
 from cw_snapshot.errors import CwError
 
-OnProgress = Callable[[str, str, int, int], None]
-"""Node, phase, bytes done, bytes in all."""
+OnProgress = Callable[[str, int, int], None]
+"""Node, bytes done, bytes in all."""
 
 
 @dataclass(slots=True)
 class Conducted:
     """What came of it."""
 
+    barrier: Barrier
     facts: dict[Phase, dict[str, dict[str, Any]]] = field(default_factory=dict)
     """What each node told of each phase."""
     errors: dict[str, CwError] = field(default_factory=dict)
     """What went wrong on each node, the worst of it."""
     times: dict[str, float] = field(default_factory=dict)
     """Seconds from the beginning until every node had done a phase."""
+    silent: frozenset[str] = frozenset()
+    """Members that have not confirmed the end of their part."""
+    raised: Exception | None = None
+    """What stopped the lead itself: a signal, or a commit that failed."""
+
+    @property
+    def durations(self) -> dict[str, float]:
+        """Seconds that each phase took."""
+        spans = pairwise([0.0, *self.times.values()])
+        return {phase: round(end - begin, 6) for phase, (begin, end) in zip(self.times, spans, strict=True)}
+
+    def merged(self, member: str, *phases: Phase) -> Facts:
+        """What a member reported of those of these phases that it has done."""
+        return {k: v for phase in phases for k, v in self.facts.get(phase, {}).get(member, {}).items()}
 
 
 class Conductor:
@@ -40,7 +53,7 @@ class Conductor:
     def __init__(
         self,
         barrier: Barrier,
-        links: NodeLinks,
+        links: Links,
         limits: Mapping[Phase, timedelta],
         progress: OnProgress,
     ) -> None:
@@ -50,7 +63,28 @@ class Conductor:
         self._progress = progress
         self._open = set(barrier.nodes)
         self._unsure: set[str] = set()
-        self.result = Conducted()
+        self.result = Conducted(barrier)
+
+    def lead(
+        self, before: Callable[[Phase], None], conclude: Callable[[Conducted], bool], settling: timedelta
+    ) -> Conducted:
+        """The whole operation: :meth:`run`, conclude, :meth:`settle`. Failures are in the result.
+
+        :param conclude: called after the last yes, safe from signals; returns `durable` for the members.
+        """
+        try:
+            try:
+                self.run(before)
+            finally:
+                ignore_signals()
+            if self._barrier.outcome is Outcome.DONE:
+                self.result.raised = None  # a signal after the last vote is too late
+                self._links.finish(durable=conclude(self.result))
+        except Exception as error:
+            self.result.raised = error
+        finally:
+            self.result.silent = self.settle(settling)
+        return self.result
 
     def run(self, before: Callable[[Phase], None] = lambda _: None) -> Conducted:
         """Until every node has said yes to everything, or the operation has ended.
@@ -62,6 +96,7 @@ class Conductor:
         try:
             self._run(before)
         except InterruptedBySignalError as error:
+            self.result.raised = error
             self._give_up(f"the command was {error.message[:1].lower()}{error.message[1:].rstrip('.')}")
         except BaseException:
             self._give_up("the coordinator gave up")
@@ -110,23 +145,21 @@ class Conductor:
 
     def _handle(self, arrived: Arrived) -> Phase | None:
         node, what = arrived.node, arrived.what
-        if isinstance(what, wire.Progress):
-            self._progress(node, what.phase, what.done_bytes, what.total_bytes)
+        if isinstance(what, BytesDone):
+            self._progress(node, what.done, what.total)
             return None
         if isinstance(what, Ended):
             self._open.discard(node)
             if what.error is not None:
                 self._unsure.add(node)
                 self._blame(node, what.error)
-            why = _plain(what.error) if what.error else "its worker ended"
+            why = getattr(what.error, "plain", what.error.message) if what.error else "its worker ended"
             return self._barrier.fail(f"{node}: {why}")
-        phase = Phase(what.phase)
-        if what.yes:
-            self.result.facts.setdefault(phase, {})[node] = json.loads(what.json)
-            return self._barrier.vote(Vote(what.epoch, node, phase, True))
-        error = remote_errors.from_text(what.json, node)
-        self._blame(node, error)
-        return self._barrier.vote(Vote(what.epoch, node, phase, False, _plain(error)))
+        if what.vote.yes:
+            self.result.facts.setdefault(what.vote.phase, {})[node] = what.facts
+        elif what.error is not None:
+            self._blame(node, what.error)
+        return self._barrier.vote(what.vote)
 
     def _blame(self, node: str, error: CwError) -> None:
         known = self.result.errors.get(node)
@@ -150,13 +183,8 @@ class Conductor:
                 if arrived.what.error is not None:
                     self._unsure.add(arrived.node)
                     self._blame(arrived.node, arrived.what.error)
-            elif isinstance(arrived.what, wire.Vote) and not arrived.what.yes:
+            elif isinstance(arrived.what, Answer) and arrived.what.error is not None:
                 if done:
                     self._unsure.add(arrived.node)
-                self._blame(arrived.node, remote_errors.from_text(arrived.what.json, arrived.node))
+                self._blame(arrived.node, arrived.what.error)
         return frozenset(self._open | self._unsure)
-
-
-def _plain(error: CwError) -> str:
-    """The message without the node's name, which the barrier puts before it."""
-    return error.plain if isinstance(error, remote_errors.RemoteError) else error.message

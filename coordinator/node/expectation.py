@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from cw_snapshot.coordinator.node import machine
 from cw_snapshot.coordinator.node.take_report import Collapsing
+from cw_snapshot.coordinator.opening import repository_name
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.history import past_takes, rates
 from cw_snapshot.coordinator.settings import Settings
@@ -18,11 +19,6 @@ from cw_snapshot.snapshot.kernel.tree import Tree
 
 _HEADROOM_PARTS = 4
 """A collapse may use one part in so many of the memory that is left: the shadows need it too."""
-
-
-def repository_name(settings: Settings) -> str | None:
-    """The repository as records name it: without the options of its address."""
-    return settings.repository.partition("?")[0] if settings.repository else None
 
 
 class Expectation:

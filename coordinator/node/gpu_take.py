@@ -9,6 +9,7 @@ from typing import Any
 from cw_snapshot.coordinator.node.take import TakeWork
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.links import Facts
 from cw_snapshot.snapshot.gpu_take import GpuNodeTake
 
 
@@ -22,9 +23,9 @@ class GpuTakeWork(TakeWork):
     _told: Mapping[str, Any] = {}
     """What PLAN has found."""
 
-    def _work(self) -> dict[Phase, Callable[[], dict[str, Any]]]:
+    def _work(self) -> dict[Phase, Callable[[], Facts]]:
         more = {
-            Phase.PLAN: self._plan,
+            Phase.PLAN: self._prepare,
             Phase.LOCK: self._lock,
             Phase.HOLD: self._hold,
             Phase.RELEASE: self._release,
@@ -37,37 +38,36 @@ class GpuTakeWork(TakeWork):
         assert isinstance(node, GpuNodeTake)
         return node
 
-    def _plan(self) -> dict[str, Any]:
-        self._told = self._look()
+    def _prepare(self) -> Facts:
+        self._told = self._preflight()
         self._with_gpus.prepare()
         return {}
 
-    def _lock(self) -> dict[str, Any]:
+    def _lock(self) -> Facts:
         self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
         self._with_gpus.lock()
         return {}
 
-    def _hold(self) -> dict[str, Any]:
+    def _hold(self) -> Facts:
         self._with_gpus.hold()
         return {}
 
-    def _open(self) -> dict[str, Any]:
+    def _open(self) -> Facts:
         self._with_gpus.open()
         return dict(self._told)
 
-    def _stop_tree(self) -> dict[str, Any]:
+    def _stop_tree(self) -> Facts:
         self.pause_limit = self._settings.max_pause.total_seconds()
         return super()._stop_tree()
 
-    def _go(self) -> dict[str, Any]:
-        if not self._stop:
+    def _go(self) -> Facts:
+        if not self._order.stop:
             self._with_gpus.restore()
             # Its threads still wait for the other nodes.
             self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
         return {}
 
-    def _release(self) -> dict[str, Any]:
-        if not self._stop:
+    def _release(self) -> Facts:
+        if not self._order.stop:
             self._with_gpus.release()
-        self.stopped_since = None
-        return {"times": self._with_gpus.times.to_json(), "notes": list(map(str, self._with_gpus.notes))}
+        return self._pause_over()

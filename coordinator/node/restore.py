@@ -1,47 +1,42 @@
-"""One node's part of a restore, phase by phase. The barrier decides when; this does."""
+"""The restore of one tree, phase by phase."""
 
 from __future__ import annotations
 
-import json
+import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
-from cw_snapshot.coordinator.allocation import step_daemon
+from cw_snapshot.coordinator.allocation import allocation_end, labels_here, step_daemon
 from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
-from cw_snapshot.coordinator.node.opening import open_as_told
+from cw_snapshot.coordinator.node.work import Work, Workplace
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import JobSize
-from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.links import Facts
+from cw_snapshot.coordinator.protocol.orders import RestoreOrder
 from cw_snapshot.coordinator.records.jobs import (
     JobNotFoundError,
     JobRecord,
     JobState,
-    JobStore,
     discard_incarnation,
     new_record,
 )
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import make_private
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.rules import Act, FilePolicy
+from cw_snapshot.snapshot.files.rules import Act
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.gpu_restore import restorer
 from cw_snapshot.snapshot.network import old_addresses
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.privileges import uids_of
 from cw_snapshot.snapshot.restore import NodeRestore
-from cw_snapshot.storage.manifest import ManifestRef
 from cw_snapshot.storage.reader import TreeReader
-
-Progress = Callable[[str, int, int], None]
-"""Phase, bytes done, bytes in all."""
 
 
 class RestoredTreeEndedError(CwError):
@@ -53,50 +48,30 @@ class RestoredTreeEndedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class RestoreWork:
-    """The restore of one tree.
+class RestoreWork(Work):
+    """Until COMPLETE, the tree dies with this process."""
 
-    :param store: of the jobs' trees of this number on this node.
-    :param folder: of the operation's record, for logs.
-    """
-
-    def __init__(
-        self,
-        begin: wire.Begin,
-        store: JobStore,
-        *,
-        operation: str,
-        folder: Path,
-        settings: Settings,
-        progress: Progress,
-    ) -> None:
-        self._begin = begin
-        self._store = store
-        self._operation = operation
-        self._folder = folder
-        self._settings = settings
-        self._progress = progress
-        restore = begin.restore
-        self._record: dict[str, Any] = json.loads(restore.record or "{}")
-        self._files = FilePolicy(restore.files)
-        self._redirect = Path(restore.redirect_to) if restore.redirect_to else None
-        self._addresses = AddressMap(restore.own_addresses, restore.peer_addresses, restore.endpoints)
+    def __init__(self, order: RestoreOrder, place: Workplace) -> None:
+        self._order = order
+        self._place = place
+        self._store = place.store
+        self._settings = place.settings
+        self._record = order.record
         self._node: NodeRestore | None = None
         self._reader: TreeReader | None = None
         self._own: Path | None = None
         self._saved: JobRecord | None = None
         self._log = Path()
-        self._table = old_addresses.table_name(begin.job)
+        self._table = old_addresses.table_name(order.job)
         self._translated = False
         self._before: JobRecord | None = None
         """The record of the incarnation that was here before, once it has been replaced."""
-        self.stopped_since: float | None = None
-        """CLOCK_MONOTONIC at which the tree was rebuilt; None before, and when it is complete."""
-        self.pause_limit = begin.pause_limit_seconds
+        self.pause_limit = place.settings.max_pause.total_seconds()
 
-    def do(self, phase: Phase) -> dict[str, Any]:
-        """Do one phase. Returns what the coordinator should know of it."""
-        work: dict[Phase, Callable[[], dict[str, Any]]] = {
+    def do(self, phase: Phase) -> Facts:
+        if phase not in (Phase.GO, Phase.COMPLETE) and not self._order.plan_only:
+            self._place.stage(phase.value)
+        work: dict[Phase, Callable[[], Facts]] = {
             Phase.PLAN: self._plan,
             Phase.FETCH: self._fetch,
             Phase.SKELETON: self._skeleton,
@@ -111,34 +86,33 @@ class RestoreWork:
         assert self._node is not None and self._reader is not None, "PLAN comes first"
         return self._node, self._reader
 
-    def _plan(self) -> dict[str, Any]:
-        recover_dead_operations()
-        restore = self._begin.restore
-        repository = open_as_told(self._begin)
-        reader = open_tree(repository, ManifestRef(restore.manifest, restore.manifest_size, None))
-        if restore.plan_only:
-            log, status = Path(self._record.get("log", "/dev/null")), Path("/dev/null")
+    def _plan(self) -> Facts:
+        order, new = self._order, self._order.addresses
+        reader = open_tree(self._place.repository(), order.manifest)
+        if order.plan_only:
+            log, status = Path(self._record.get("log", os.devnull)), Path(os.devnull)
         else:
-            _, own = self._store.next_incarnation(self._begin.job, restore.incarnation)
+            recover_dead_operations()
+            _, own = self._store.next_incarnation(order.job, order.incarnation)
             log, status = Path(self._record.get("log") or own / "output.log"), own / "status.json"
             self._own = own
         self._log = log
         node = restorer(reader.metadata)(
             reader.metadata,
             criu=find_criu(),
-            name=self._operation,
+            name=self._place.name,
             limits=deadlines.restore_limits(JobSize(len(reader.metadata["processes"]), 0)),
             log=log,
             status=status,
             log_level=self._settings.criu_log_level,
-            guard_log=self._folder / "guard.log",
+            guard_log=self._place.guard_log,
             until=step_daemon(),
             user=self._record.get("user"),
-            trust=restore.trust,
-            addresses=self._addresses,
+            trust=order.trust,
+            addresses=AddressMap(new.own, new.peers, new.endpoints) if new else None,
         )
         self._node, self._reader = node, reader
-        findings, decisions = node.plan(self._files, self._redirect)
+        findings, decisions = node.plan(order.files, order.redirect_to)
         reader.check()  # before a file of the job is changed
         return {
             "owner": node.owner,
@@ -147,7 +121,7 @@ class RestoreWork:
             "files": [d.to_json() for d in decisions if d.act is not Act.USE],
         }
 
-    def _fetch(self) -> dict[str, Any]:
+    def _fetch(self) -> Facts:
         node, reader = self._restoring
         make_private(self._log.parent)
         sizes = {name: stream.size for name, stream in reader.streams.items() if stream.size is not None}
@@ -160,16 +134,16 @@ class RestoreWork:
             finally:
                 sink.close()
 
-        node.prepare(pour, self._redirect, self._begin.restore.snapshot)
+        node.prepare(pour, self._order.redirect_to, self._order.snapshot)
         return {}
 
-    def _skeleton(self) -> dict[str, Any]:
+    def _skeleton(self) -> Facts:
         node, _ = self._restoring
         node.skeleton()
         self.stopped_since = time.monotonic()
         return {}
 
-    def _pages(self) -> dict[str, Any]:
+    def _pages(self) -> Facts:
         node, reader = self._restoring
         node.unlock()  # every tree has its sockets
         poured = 0
@@ -177,29 +151,31 @@ class RestoreWork:
         def progress(done: int, total: int) -> None:
             nonlocal poured
             poured = total
-            self._progress("pages", done, total)
+            self._place.progress(done, total)
 
         reader.pour(node.sinks(), threads=self._settings.threads, progress=progress)
         self.stopped_since = time.monotonic()  # the pour has taken what it takes
         return {"poured_bytes": poured}
 
-    def _go(self) -> dict[str, Any]:
+    def _go(self) -> Facts:
         node, _ = self._restoring
-        self._translated = True
-        old_addresses.install(self._table, self._begin.restore.former_addresses)
+        if self._order.addresses is not None:
+            self._translated = True
+            old_addresses.install(self._table, self._order.addresses.former)
         # First: whoever asks for the job from now on must learn of this tree.
         self._save_record()
-        return {"pid": node.go()}
+        log_begin = self._log.stat().st_size if self._log.is_file() else 0
+        return {"pid": node.go(), "log_begin": log_begin}
 
     def _save_record(self) -> None:
         node, reader = self._restoring
         assert node.launched is not None and self._own is not None
         with suppress(JobNotFoundError):
-            self._before = self._store.find(self._begin.job).record
+            self._before = self._store.find(self._order.job).record
         first = reader.metadata["processes"][0]
         record = new_record(
-            self._begin.job,
-            self._begin.restore.incarnation,
+            self._order.job,
+            self._order.incarnation,
             node.launched,
             root=reader.metadata["root"],
             command=self._record.get("command") or first.get("cmdline", []),
@@ -208,20 +184,27 @@ class RestoreWork:
             status=self._own / "status.json",
             user=self._record.get("user", ""),
             labels=self._record.get("labels"),
-            restored_from=self._begin.restore.snapshot,
+            restored_from=self._order.snapshot,
         )
+        if self._order.addresses is None:  # in a cluster, the lead's record names the allocation
+            record = replace(
+                record, labels=labels_here(record.labels, os.environ), ends=allocation_end(os.environ)
+            )
         self._store.save(record)
         self._saved = record
 
-    def _complete(self) -> dict[str, Any]:
+    def _complete(self) -> Facts:
         """Every tree was let go: from now on this one stays when we die."""
         node, record = self._node, self._saved
         assert node is not None and record is not None, "GO comes first"
         node.release()
-        if self._store.find(record.id).state is not JobState.RUNNING:
+        # A whole job may end at once; a part of one must not.
+        if self._order.addresses is not None and self._store.find(record.id).state is not JobState.RUNNING:
             raise RestoredTreeEndedError(evidence=[f"pid {record.init}", f"log {record.log}"])
         node.end()
         self.stopped_since = None
+        if not (self._record.get("log") or node.uses_log):
+            node.notes.append("the job's output goes where it went before, not to its log")
         return {"notes": node.notes, "log": record.log, "init": record.init}
 
     def finish(self, *, durable: bool) -> None:
@@ -231,16 +214,15 @@ class RestoreWork:
         """End the half-made tree."""
         self.stopped_since = None
         if self._node is not None:
-            with suppress(OSError):
-                log = self._node.log
-                if log is not None and log.exists():
-                    (self._folder / log.name).write_bytes(log.read_bytes())
+            self._place.keep_log(self._node.log, error)
+            if isinstance(error, CwError):
+                error.evidence += [f"stays so: {note}" for note in self._node.notes]
             self._node.abort()
         if self._translated:
             old_addresses.remove(self._table)
-        if self._before is not None:
+        if self._saved is not None and self._before is not None:
             self._store.save(self._before)
         elif self._saved is not None:
-            self._store.forget(self._begin.job)
+            self._store.forget(self._order.job)
         if self._own is not None:
             discard_incarnation(self._own)

@@ -1,86 +1,71 @@
-"""One node's part of a take, phase by phase. The barrier decides when; this does."""
+"""The take of one tree, phase by phase."""
 
 from __future__ import annotations
 
+import signal
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
 
-from cw_snapshot.coordinator.lead.take import TakeRequest, plan_take
 from cw_snapshot.coordinator.node.expectation import Expectation
 from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
-from cw_snapshot.coordinator.node.preflight import look, refusals_that_stand
-from cw_snapshot.coordinator.node.storing import store_tree, tree_writer
-from cw_snapshot.coordinator.node.take_errors import refuse_if_too_long
+from cw_snapshot.coordinator.node.preflight import refusals_that_stand
+from cw_snapshot.coordinator.node.storing import about_room, store_tree, tree_writer
+from cw_snapshot.coordinator.node.take_errors import (
+    JobEndedError,
+    SnapshotLostError,
+    TakeAbortedError,
+    refuse_if_too_long,
+)
+from cw_snapshot.coordinator.node.take_report import TreeReport
+from cw_snapshot.coordinator.node.work import Work, Workplace
+from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.records.jobs import JobRecord, kill_root
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.errors import CwError
+from cw_snapshot.coordinator.protocol.deadlines import JobSize
+from cw_snapshot.coordinator.protocol.links import Facts
+from cw_snapshot.coordinator.protocol.orders import TakeOrder
+from cw_snapshot.coordinator.records.jobs import kill_root
+from cw_snapshot.coordinator.state import read_json
+from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
+from cw_snapshot.snapshot.cost import job_facts
+from cw_snapshot.snapshot.cost.predict import Prediction
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.criu.session import CriuDiedError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.preflight import restorability
 from cw_snapshot.snapshot.preflight.rules import PreflightRefusedError
 from cw_snapshot.snapshot.take import NodeTake
-from cw_snapshot.storage.interfaces import ChunkBroker
-from cw_snapshot.storage.repository import Repository
 from cw_snapshot.storage.writer import TreeWriter
 
-Progress = Callable[[str, int, int], None]
-"""Phase, bytes done, bytes in all."""
 
-
-class TakeWork:
-    """The take of one tree.
-
-    :param root: pid of the tree's root as we see it.
-    :param record: of the job, if we started it.
-    :param folder: of the operation's record, for logs.
-    :param tree: its number in the job.
-    """
+class TakeWork(Work):
+    """:raises CwError: the job does not run here."""
 
     _kind = NodeTake
 
-    def __init__(
-        self,
-        job: str,
-        root: int,
-        record: JobRecord | None,
-        *,
-        operation: str,
-        folder: Path,
-        open_repository: Callable[[], Repository],
-        settings: Settings,
-        broker: ChunkBroker,
-        progress: Progress,
-        tree: int = 0,
-        stop: bool = False,
-        force: bool = False,
-    ) -> None:
-        self._job = job
-        self._root = root
-        self._record = record
-        self._operation = operation
-        self._folder = folder
-        self._open_repository = open_repository
-        self._settings = settings
-        self._broker = broker
-        self._progress = progress
-        self._tree = tree
-        self._stop = stop
-        self._force = force
-        self.pause_limit = settings.max_pause.total_seconds()
+    def __init__(self, order: TakeOrder, place: Workplace) -> None:
+        self._order = order
+        self._place = place
+        self._settings = place.settings
+        self._record = None if order.root else place.store.running(order.job)
+        self._root = self._record.root_pid if self._record else order.root
+        self._root_start = 0
+        """With the pid, it shows whether the job has ended."""
         self._node: NodeTake | None = None
         self._writer: TreeWriter | None = None
-        self.stopped_since: float | None = None
-        """CLOCK_MONOTONIC of the stop; None while the job runs."""
+        self._total = 0
+        """Bytes to store."""
+        self._pause_end = 0.0
+        self._criu_died = False
+        self.pause_limit = place.settings.max_pause.total_seconds()
+        self.report = TreeReport(order.job)
 
-    def do(self, phase: Phase) -> dict[str, Any]:
-        """Do one phase. Returns what the coordinator should know of it."""
-        return self._work()[phase]()
+    def do(self, phase: Phase) -> Facts:
+        return self._plan() if self._order.plan_only else self._work()[phase]()
 
-    def _work(self) -> dict[Phase, Callable[[], dict[str, Any]]]:
+    def _work(self) -> dict[Phase, Callable[[], Facts]]:
         return {
             Phase.OPEN: self._open,
             Phase.STOP: self._stop_tree,
@@ -95,143 +80,220 @@ class TakeWork:
         assert self._node is not None, "OPEN comes first"
         return self._node
 
-    def _open(self) -> dict[str, Any]:
-        told = self._look()
-        self._taking.open()
-        return told
+    # -- before the pause ---------------------------------------------------------------
 
-    def _look(self) -> dict[str, Any]:
-        """Preflight; refuses what can't be taken. Returns what is to be told of the tree."""
-        recover_dead_operations(self._root)
+    def _inspect(self, expectation: Expectation) -> tuple[NodeTake, Prediction]:
+        """Run preflight on the tree as it is now, and predict its take. Nothing is stopped."""
+        begun, order, report = time.monotonic(), self._order, self.report
         tree = trees.find(self._root)
-        looked = look(
+        self._root_start = procfs.read_stat(self._root).starttime
+        facts = job_facts.read(tree)
+        limits = deadlines.take_limits(
+            JobSize(facts.processes, facts.private_bytes),
+            self._settings.max_pause,
+            stop=order.stop,
+            gpu_seconds_per_byte=expectation.rates.gpu_seconds_per_byte,
+        )
+        node = self._kind(
             tree,
-            self._kind,
-            Expectation(self._job, self._settings),
-            self._settings,
-            stop=self._stop,
-            name=self._operation,
-            folder=self._folder,
+            criu=find_criu(),
+            name=self._place.name,
+            limits=limits,
+            log_level=self._settings.criu_log_level,
+            guard_log=self._place.guard_log,
+            fault=order.fault,
         )
-        if bad := refusals_that_stand(looked.findings, force=self._force):
+        findings = node.preflight(facts)
+        spent = 0.0 if order.plan_only else begun - self._place.begun
+        predicted = expectation.of(replace(facts, gpu_bytes=node.gpu_bytes), spent)
+        report.findings, report.predicted = findings + about_room(self._settings, predicted), predicted
+        report.processes = len(tree.living)
+        report.preflight_seconds = time.monotonic() - begun
+        if not order.plan_only and (bad := refusals_that_stand(report.findings, force=order.force)):
             raise PreflightRefusedError(bad)
-        if not self._stop:
-            refuse_if_too_long(looked.predicted, self._settings.max_pause)
-        # Here, where it costs the job nothing: a store that does not answer, or too little memory.
+        return node, predicted
+
+    def _plan(self) -> Facts:
+        expectation = Expectation(self._order.job, self._settings)
+        node, predicted = self._inspect(expectation)
+        if not refusals_that_stand(self.report.findings, force=True):
+            self.report.findings += restorability.foreseen(node.tree, goes_on=not self._order.stop)
+        if self._order.collapse:
+            self.report.collapsing = expectation.planned_collapse(node.tree, predicted)
+        return self.report.to_json()
+
+    def _preflight(self) -> Facts:
+        """Refuse what can't be taken, while that costs the job nothing."""
+        recover_dead_operations(self._root)
+        place, expectation, evidence = self._place, Expectation(self._order.job, self._settings), []
+        node, predicted = self._inspect(expectation)
         self._writer = tree_writer(
-            self._open_repository(),
-            self._broker,
+            place.repository(),
+            place.broker,
             self._settings,
-            lambda stats: self._progress("pages", stats.seen_bytes, self._total),
+            lambda stats: place.progress(stats.seen_bytes, self._total),
         )
-        self._node = looked.node
-        root = procfs.read_stat(self._root)
+        if self._order.collapse:
+            place.stage("collapse")
+            self.report.collapsing = expectation.collapse(node.tree, predicted)
+            if collapsed := self.report.collapsing.collapse.collapsed:
+                evidence = [f"{collapsed * job_facts.HUGE_BYTES >> 20} MiB were made huge pages before"]
+            node, predicted = self._inspect(expectation)  # that may have taken long
+        if not self._order.stop:
+            refuse_if_too_long(predicted, self._settings.max_pause, evidence)
+        self._node = node
+        place.stage("pause")
         return {
-            "predicted": looked.predicted.to_json(),
-            "findings": [finding.to_json() for finding in looked.findings],
-            "processes": len(tree.living),
+            "predicted": predicted.to_json(),
+            "findings": [finding.to_json() for finding in self.report.findings],
+            "processes": self.report.processes,
             "record": asdict(self._record) if self._record else None,
-            "original": {
+            "original": {  # a restore asks whether it still lives
                 "pid": self._root,
-                "starttime": root.starttime,
+                "starttime": self._root_start,
                 "boot": procfs.boot_id(),
                 "space": procfs.our_space(),
             },
         }
 
-    _total = 0
+    def _open(self) -> Facts:
+        facts = self._preflight()
+        self._taking.open()
+        return facts
 
-    def _stop_tree(self) -> dict[str, Any]:
+    # -- the pause ----------------------------------------------------------------------
+
+    def _stop_tree(self) -> Facts:
         self._taking.stop()
         self.stopped_since = self._taking.times.begin
         return {}
 
-    def _skeleton(self) -> dict[str, Any]:
+    def _skeleton(self) -> Facts:
         self._taking.skeleton()
         return {}
 
-    def _shadow(self) -> dict[str, Any]:
+    def _shadow(self) -> Facts:
         self._taking.shadow()
         return {"without_shadow": self._taking.without_shadow}
 
-    def _go(self) -> dict[str, Any]:
-        if not self._stop:
+    def _go(self) -> Facts:
+        if not self._order.stop:
             self._taking.go()
-        self.stopped_since = None
-        return {"times": self._taking.times.to_json(), "notes": list(map(str, self._taking.notes))}
+        return self._pause_over()
 
-    def _pages(self) -> dict[str, Any]:
-        node, writer = self._taking, self._writer
+    def _pause_over(self) -> Facts:
+        node = self._taking
+        self.stopped_since, self._pause_end = None, time.monotonic()
+        self.report.pause_seconds = None if self._order.stop else round(node.times.went, 6)
+        self.report.times = node.times.to_json()
+        return {"times": self.report.times, "notes": list(map(str, node.notes))}
+
+    # -- after the pause ----------------------------------------------------------------
+
+    def _pages(self) -> Facts:
+        node, writer, report = self._taking, self._writer, self.report
         assert writer is not None
-        begun, told = time.monotonic(), len(node.notes)
-        manifest = store_tree(node, writer, self._settings.threads, self._set_total, tree=self._tree)
+        report.without_shadow, report.criu = list(node.without_shadow), node.plugin_stats
+        self._place.stage("pages")
+        begun, reported = time.monotonic(), len(node.notes)
+        manifest = store_tree(node, writer, self._settings.threads, self._set_total, tree=self._order.tree)
+        report.findings += node.notes
+        report.stats, report.extra_memory_bytes = writer.stats, node.extra_memory_bytes
+        self._note_time()
         return {
             "manifest": manifest.digest,
             "size": manifest.size,
             "index": manifest.index,
-            "findings": [finding.to_json() for finding in node.notes[told:]],
-            "stats": asdict(writer.stats),
-            "extra_memory_bytes": node.extra_memory_bytes,
+            "findings": [finding.to_json() for finding in node.notes[reported:]],
+            "stats": asdict(report.stats),
+            "extra_memory_bytes": report.extra_memory_bytes,
             "seconds": round(time.monotonic() - begun, 3),
         }
 
     def _set_total(self, total: int) -> None:
         self._total = total
 
+    def _note_time(self) -> None:
+        now = time.monotonic()
+        self.report.store_seconds, self.report.durable_seconds = (
+            now - self._pause_end,
+            now - self._place.begun,
+        )
+
     def finish(self, *, durable: bool) -> None:
-        """After the last phase: nothing of the take is left. With `stop` and a durable snapshot the job
-        is ended, else it goes on."""
+        """With `stop` and a durable snapshot, kill the tree: now, and never before."""
+        if self._order.plan_only:
+            return
+        self._note_time()
         node = self._taking
-        if self._stop and durable:
-            if self._record is not None:
-                kill_root(self._record)
-            node.kill()
-            node.end()
-        elif self._stop:
+        if self._order.stop and not durable:
             node.abort()
         else:
+            if self._order.stop:
+                if self._record is not None:
+                    kill_root(self._record)
+                node.kill()
+                self.report.stopped_job = True
             node.end()
         self._close_writer()
 
     def undo(self, error: BaseException | None = None) -> None:
-        """Give up: the job runs on, nothing is left. Raises what makes that untrue."""
         self.stopped_since = None
-        if self._node is not None:
-            self._keep_log(self._node.log, error)
-            self._node.abort()
-        self._close_writer()
+        self._criu_died |= isinstance(error, CriuDiedError)
+        try:
+            if self._node is not None:
+                self.report.times = self._node.times.to_json()
+                self._place.keep_log(self._node.log, error)
+                self._node.abort()
+        finally:
+            self._close_writer()
 
     def _close_writer(self) -> None:
         if self._writer is not None:
             self._writer.close()
             self._writer = None
 
-    def _keep_log(self, log: Path | None, error: BaseException | None) -> None:
-        """criu's log into the record of the operation; raises nothing: the job waits."""
-        with suppress(OSError):
-            if log is not None and log.exists():
-                kept = self._folder / log.name
-                kept.write_bytes(log.read_bytes())
-                kept.chmod(0o600)
-                if isinstance(error, CwError):
-                    error.evidence.append(f"criu's log: {kept}")
+    # -- after a failure ----------------------------------------------------------------
 
+    def explain(self, error: BaseException) -> BaseException:
+        """After :meth:`undo` of a job's only tree: the error that says what became of the job."""
+        if self._node is None:  # it was never touched
+            gone = isinstance(error, trees.TreeGoneError | procfs.ProcessGoneError)
+            if isinstance(error, CwError) and gone and self._root_start and self._job_ended():
+                return JobEndedError(cause=error.message)
+            return error
+        if isinstance(error, OSError):
+            error = SystemFailedError(error)
+        if not isinstance(error, CwError):
+            cause = f"{type(error).__name__}: {error}"
+            return (
+                JobEndedError(cause=cause)
+                if self._job_ended()
+                else InternalError(what=f"{cause}; the job runs on")
+            )
+        error.evidence += map(str, self._node.notes)
+        if self._job_ended():
+            if (self._criu_died or isinstance(error, CriuDiedError)) and not self._killed_on_purpose():
+                error.evidence.append("the job has ended")
+                return error
+            return JobEndedError(cause=error.message, evidence=error.evidence)
+        resumed = self.report.pause_seconds is not None
+        if error.exit_code is ExitCode.HARMED or (error.exit_code is ExitCode.REFUSED and not resumed):
+            return error
+        if error.exit_code is ExitCode.ABORTED and not (resumed or self._order.stop):
+            return error
+        kind = SnapshotLostError if resumed else TakeAbortedError
+        return kind(cause=error.message, evidence=error.evidence, fix=error.fix or "take again.")
 
-class TakePlan:
-    """What a take of one tree would find and cost."""
+    def _job_ended(self) -> bool:
+        try:
+            root = procfs.read_stat(self._root)
+        except procfs.ProcessGoneError:
+            return True
+        return root.starttime != self._root_start or root.state in "ZX"
 
-    stopped_since: float | None = None
-    pause_limit = 0.0
-
-    def __init__(self, request: TakeRequest, settings: Settings) -> None:
-        self._request = request
-        self._settings = settings
-
-    def do(self, phase: Phase) -> dict[str, Any]:
-        return plan_take(self._request, self._settings).to_json()
-
-    def finish(self, *, durable: bool) -> None:
-        """Nothing was done."""
-
-    def undo(self, error: BaseException | None = None) -> None:
-        """Nothing was done."""
+    def _killed_on_purpose(self) -> bool:
+        """Whether the job was ended on purpose, and its criu with it: not by what a dying criu does."""
+        record = self._record
+        status = read_json(Path(record.status)) if record else None
+        return record is not None and (status is None or status["signal"] in (signal.SIGKILL, signal.SIGTERM))

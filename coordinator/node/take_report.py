@@ -30,8 +30,8 @@ class Collapsing:
 
 
 @dataclass(slots=True)
-class TakeReport:
-    """What a take has to tell in the end."""
+class TreeReport:
+    """The full account of one tree's take, as far as it got."""
 
     job: str
     snapshot: str = ""

@@ -21,15 +21,12 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
-from cw_snapshot.coordinator.lead.take import TakeRequest
 from cw_snapshot.coordinator.limits import forbid_core_dumps, raise_descriptor_limit, refuse_low_limits
-from cw_snapshot.coordinator.node.gpu_take import GpuTakeWork
-from cw_snapshot.coordinator.node.opening import open_as_told
-from cw_snapshot.coordinator.node.restore import RestoreWork
-from cw_snapshot.coordinator.node.take import TakePlan, TakeWork
+from cw_snapshot.coordinator.node.roles import work_for
 from cw_snapshot.coordinator.node.wire_checks import check_begin
+from cw_snapshot.coordinator.node.work import Work, Workplace
 from cw_snapshot.coordinator.protocol.barrier import (
     GPU_TAKE,
     PLAN_ONLY,
@@ -45,6 +42,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.broker import WireBroker
 from cw_snapshot.coordinator.protocol.wire.frames import Frames
+from cw_snapshot.coordinator.protocol.wire.orders import from_wire
 from cw_snapshot.coordinator.records.jobs import tree_store
 from cw_snapshot.coordinator.records.operations import Operation, operation
 from cw_snapshot.coordinator.settings import Settings, load_settings
@@ -52,24 +50,13 @@ from cw_snapshot.coordinator.signals import ignore_signals
 from cw_snapshot.coordinator.state import exclusive
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.compression import Compression
+from cw_snapshot.storage.keys import MasterKey
+from cw_snapshot.storage.repository import Repository
 
 _UNREACHABLE = "the coordinator can't be reached any more"
 
 Incoming = Command | wire.Finish | None
 """None: the agent is gone."""
-
-
-class Work(Protocol):
-    """One node's part of an operation."""
-
-    stopped_since: float | None
-    """CLOCK_MONOTONIC at which the tree was stopped; None while it runs."""
-    pause_limit: float
-    """Seconds after that at which the node goes on by itself."""
-
-    def do(self, phase: Phase) -> dict[str, Any]: ...
-    def finish(self, *, durable: bool) -> None: ...
-    def undo(self, error: BaseException | None = None) -> None: ...
 
 
 class Worker:
@@ -91,14 +78,14 @@ class Worker:
     def send(self, message: wire.FromNode) -> None:
         self._frames.send(message)
 
-    def progress(self, phase: str, done: int, total: int) -> None:
+    def progress(self, done: int, total: int) -> None:
         """Tell how far a phase is.
 
         :raises NodeGaveUpError: nobody wants its end any more.
         """
         if self._no_more:
             raise NodeGaveUpError(why=self._no_more)
-        told = wire.Progress(phase=phase, done_bytes=done, total_bytes=total)
+        told = wire.Progress(phase=Phase.PAGES, done_bytes=done, total_bytes=total)
         try:
             self.send(wire.FromNode(progress=told))
         except OSError:
@@ -206,39 +193,20 @@ class NodeGaveUpError(CwError):
 
 def work_of(begin: wire.Begin, worker: Worker, settings: Settings, op: Operation) -> Work:
     """What `begin` asks for."""
-    store = tree_store(settings.state_dir, begin.tree)
-    # Nodes of a lab share /dev/shm.
-    name = f"{op.id}.{worker.node}.{begin.tree}"
-    if begin.WhichOneof("kind") == "restore":
-        return RestoreWork(
-            begin, store, operation=name, folder=op.folder, settings=settings, progress=worker.progress
-        )
-    if begin.take.root:
-        root, record = begin.take.root, None
-    else:
-        record = store.running(begin.job)
-        root = record.root_pid
-    if begin.take.plan_only:
-        return TakePlan(
-            TakeRequest(begin.job, root, record, gpu=begin.take.gpu), take_settings(begin, settings)
-        )
-    return (GpuTakeWork if begin.take.gpu else TakeWork)(
-        begin.job,
-        root,
-        record,
-        operation=name,
-        folder=op.folder,
-        open_repository=partial(open_as_told, begin),
-        settings=take_settings(begin, settings),
-        broker=worker.broker,
-        progress=worker.progress,
-        tree=begin.tree,
-        stop=begin.take.stop,
-        force=begin.take.force,
+    keys = [MasterKey(begin.repository_key)] if begin.repository_key else []
+    place = Workplace(
+        settings_for(begin, settings),
+        tree_store(settings.state_dir, begin.tree),
+        partial(Repository.open, begin.repository, keys),
+        worker.broker,
+        worker.progress,
+        op,
+        name=f"{op.id}.{worker.node}.{begin.tree}",  # nodes of a lab share /dev/shm
     )
+    return work_for(from_wire(begin), place)
 
 
-def take_settings(begin: wire.Begin, settings: Settings) -> Settings:
+def settings_for(begin: wire.Begin, settings: Settings) -> Settings:
     """This node's settings, with what the coordinator decides for all nodes."""
     compression = begin.take.compression
     return replace(

@@ -75,6 +75,11 @@ def restore_limits(size: JobSize) -> RestoreLimits:
     return RestoreLimits(skeleton=30 * _SECOND + _SECOND * size.processes / 20, go=GO)
 
 
+def pause(max_pause: timedelta, *, stop: bool) -> timedelta:
+    """How long a stopped tree waits for the others. A job that ends with its take can wait longer."""
+    return HOLD if stop else max_pause
+
+
 def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timedelta]:
     """How long the coordinator waits for the votes of each phase of a take. A node gives up by itself
     when its tree has stood still for `max_pause`; nobody waits for longer than that for it."""

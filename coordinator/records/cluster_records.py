@@ -48,18 +48,6 @@ class ClusterJobs:
     def find(self, job: str) -> ClusterJob | None:
         return read_record(self._folder / f"{check_identity('job id', job)}.json", ClusterJob)
 
-    def named(self, job: str, here: JobStore) -> ClusterJob | None:
-        """The job that a user means by this name, if it is one on nodes of a cluster: of two, the one that
-        was started last.
-
-        :param here: the jobs of this machine alone.
-        """
-        known = self.find(job)
-        with suppress(JobNotFoundError):
-            if known is not None and here.find(job).record.started > known.started:
-                return None
-        return known
-
     def save(self, record: ClusterJob) -> None:
         make_private(self._folder)
         write_json(self._folder / f"{record.id}.json", asdict(record))
@@ -86,3 +74,19 @@ class ClusterJobs:
     def names(self) -> list[str]:
         """Of all jobs that were ever started from here on nodes of a cluster."""
         return sorted(path.stem for path in self._folder.glob("*.json")) if self._folder.is_dir() else []
+
+
+class JobRecords(JobStore):
+    """All jobs that were started from this state directory: here, and on nodes of a cluster."""
+
+    def __init__(self, state_dir: Path) -> None:
+        super().__init__(state_dir)
+        self.cluster = ClusterJobs(state_dir)
+
+    def on_nodes(self, job: str) -> ClusterJob | None:
+        """The job that this name means, if it is on nodes of a cluster. A name means the job started last."""
+        known = self.cluster.find(job)
+        with suppress(JobNotFoundError):
+            if known is not None and self.find(job).record.started > known.started:
+                return None
+        return known

@@ -61,7 +61,7 @@ class Operation:
         """Publish how many bytes of a phase a node has completed."""
         self._progress.done(node or self.node, done, total)
 
-    def keep_log(self, log: Path | None, error: BaseException) -> None:
+    def keep_log(self, log: Path | None, error: BaseException | None) -> None:
         """Save criu's log from the work folder, if there is one yet, and name it in the error.
 
         Never raises, because the caller still has to resume the job.

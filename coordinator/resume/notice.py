@@ -10,12 +10,10 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TypeVar
 
-from cw_snapshot.coordinator.lead.take import TakeRequest, plan_take
-from cw_snapshot.coordinator.settings import Settings, parse_duration
+from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.coordinator.signals import signal_behind
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
-from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError, read_stat
 
 T = TypeVar("T")
 
@@ -45,23 +43,6 @@ def verdict(expected: float | None, grace: timedelta) -> tuple[bool, str]:
         f"warning: a snapshot needs about {expected:.0f} s, the grace is {left:.0f} s: it would come too "
         "late. Take regularly too, so that little is lost; each take leaves less for the next to store"
     )
-
-
-def expected_durable(request: TakeRequest, settings: Settings) -> float | None:
-    """After how many seconds a snapshot of a job on this node would be durable, as far as that is known."""
-    try:
-        predicted = plan_take(request, settings).predicted
-    except (CwError, OSError):  # it ends, or changes just now
-        return None
-    return predicted.durable_seconds if predicted else None
-
-
-def still_runs(root: int) -> bool:
-    """Whether the root of a tree does."""
-    try:
-        return read_stat(root).state not in "ZX"
-    except ProcessGoneError:
-        return False
 
 
 @dataclass(frozen=True, slots=True)

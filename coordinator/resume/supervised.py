@@ -14,12 +14,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.lead.restore import RestoreRequest, restore
-from cw_snapshot.coordinator.lead.take import TakeRequest, take
+from cw_snapshot.coordinator.lead.finding import site_of, site_on
+from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
+from cw_snapshot.coordinator.lead.restore import restore
+from cw_snapshot.coordinator.lead.site import Quiet, Site
+from cw_snapshot.coordinator.lead.take import take
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
-from cw_snapshot.coordinator.records.jobs import JobState, JobStore, wait
+from cw_snapshot.coordinator.records.cluster_records import JobRecords
+from cw_snapshot.coordinator.records.jobs import JobState, wait
 from cw_snapshot.coordinator.records.operation_records import ended_with
-from cw_snapshot.coordinator.resume.notice import expected_durable
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.rules import FilePolicy
@@ -41,17 +44,38 @@ class Files:
 class Supervised(ABC):
     """What can be done with the job."""
 
+    request: StartRequest
     repository: Repository
+    settings: Settings
+    files: Files
+    tell: Tell
     log_begin: int | None
     """Where in its log the output of this incarnation begins, in bytes; None: where the log ends now."""
+
+    @property
+    def _store(self) -> JobRecords:
+        return JobRecords(self.settings.state_dir)
+
+    @property
+    def _given_up(self) -> list[str]:
+        """Nodes that count as dead if they don't answer."""
+        return []
+
+    @abstractmethod
+    def _site(self) -> Site:
+        """Where it is to be restored."""
 
     @abstractmethod
     def refuse_if_running(self) -> None:
         """:raises CwError: it runs, or may."""
 
-    @abstractmethod
     def restore(self, ref: SnapshotRef) -> None:
         """Bring it back, or raise and leave nothing behind."""
+        request = RestoreRequest(ref, self.files.policy, self.files.folder, self._given_up)
+        report = restore(request, self._site(), self.repository, Quiet())
+        self.log_begin = report.log_begin
+        for line in report.notes:
+            self.tell(f"note: {line}")
 
     @abstractmethod
     def start(self) -> None:
@@ -65,13 +89,25 @@ class Supervised(ABC):
     def runs(self) -> bool:
         """Whether all of it does. Cheap: it is asked some times a second."""
 
-    @abstractmethod
     def expected(self) -> float | None:
         """After how many seconds a snapshot would be durable, as far as that is known."""
+        try:
+            return site_of(self._take, self._store, self.settings).expected_durable(self._take)
+        except CwError:  # it has just ended
+            return None
 
-    @abstractmethod
+    @property
+    def _take(self) -> TakeRequest:
+        return TakeRequest(self.request.job, stop=True, gpu=self.request.gpu)
+
     def save(self) -> str:
         """Take it, and end it once that is durable; returns the snapshot's id."""
+        report = take(self._take, site_of(self._take, self._store, self.settings), self.repository, Quiet())
+        for finding in together(report.findings):
+            self.tell(f"warning: {finding}")
+        for remark in report.notes:
+            self.tell(f"WARNING: {remark}")
+        return report.snapshot
 
     @abstractmethod
     def end(self) -> None:
@@ -80,13 +116,6 @@ class Supervised(ABC):
     @abstractmethod
     def wait(self) -> int:
         """Wait for its end; returns its status, or 75 when a `take --stop` has saved and ended it."""
-
-
-class _Quiet:
-    """Nobody watches a batch job."""
-
-    def phase(self, name: str) -> None: ...
-    def pages(self, *_: object) -> None: ...
 
 
 @dataclass(slots=True)
@@ -100,19 +129,11 @@ class OnThisNode(Supervised):
     tell: Tell
     log_begin: int | None = 0
 
-    @property
-    def _store(self) -> JobStore:
-        return JobStore(self.settings.state_dir)
+    def _site(self) -> Site:
+        return site_on(None, self._store, self.settings)
 
     def refuse_if_running(self) -> None:
         self._store.refuse_if_running(self.request.job)
-
-    def restore(self, ref: SnapshotRef) -> None:
-        request = RestoreRequest(ref, self.files.policy, self.files.folder)
-        report = restore(request, self._store, self.repository, self.settings, _Quiet())
-        self.log_begin = report.log_begin
-        for line in report.notes:
-            self.tell(f"note: {line}")
 
     def start(self) -> None:
         start_job(self._store, self.request, caller_environment())
@@ -123,22 +144,6 @@ class OnThisNode(Supervised):
 
     def runs(self) -> bool:
         return self._store.find(self.request.job).runs
-
-    def _take(self) -> TakeRequest:
-        record = self._store.running(self.request.job)
-        return TakeRequest(record.id, record.root_pid, record, stop=True, gpu=self.request.gpu)
-
-    def expected(self) -> float | None:
-        try:
-            return expected_durable(self._take(), self.settings)
-        except CwError:  # it has just ended
-            return None
-
-    def save(self) -> str:
-        report = take(self._take(), self._store, self.repository, self.settings, _Quiet())
-        for finding in together(report.findings):
-            self.tell(f"warning: {finding}")
-        return report.snapshot
 
     def end(self) -> None:
         with suppress(CwError, ProcessLookupError):  # it has just ended

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.cli.take_cmd import pause_warning
-from cw_snapshot.cli.take_report import print_plan, print_report
-from cw_snapshot.coordinator.node.take_report import Collapsing, TakeReport
+from cw_snapshot.cli.take_report import print_tree_plan, print_tree_report
+from cw_snapshot.coordinator.node.take_report import Collapsing, TreeReport
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
 from cw_snapshot.coordinator.records.jobs import JobRecord
 from cw_snapshot.snapshot.cost.collapse import Collapse
@@ -47,7 +47,7 @@ def test_a_pause_far_from_the_prediction() -> None:
 
 def test_a_plan_shows_the_parts(capsys: pytest.CaptureFixture[str]) -> None:
     would = Collapsing(Collapse(candidates=512, growth_bytes=3 << 20, seconds=2.7), 0.3, 0.1)
-    print_plan(TakeReport("llama", predicted=PREDICTED, collapsing=would))
+    print_tree_plan(TreeReport("llama", predicted=PREDICTED, collapsing=would))
     out = capsys.readouterr().out
     for text in (
         "2 processes",
@@ -70,12 +70,12 @@ def test_a_plan_shows_the_parts(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_a_report_compares(capsys: pytest.CaptureFixture[str]) -> None:
-    report = TakeReport("llama", snapshot="S", pause_seconds=0.3, predicted=at(0.25), durable_seconds=7.0)
+    report = TreeReport("llama", snapshot="S", pause_seconds=0.3, predicted=at(0.25), durable_seconds=7.0)
     done = Collapse(
         candidates=3, collapsed=1, failed=Counter(EINVAL=2), stopped="memory is short", seconds=1.0
     )
     report.collapsing = Collapsing(done, 0.4, 0.25)
-    print_report(report)
+    print_tree_report(report)
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
     assert ["pause", "300", "ms", "predicted", "250", "ms"] in lines
     assert [
@@ -88,7 +88,7 @@ def test_a_report_compares(capsys: pytest.CaptureFixture[str]) -> None:
     ] in lines
     assert any("EINVAL" in line for line in lines)
     assert any("short" in line for line in lines)
-    print_report(replace(report, pause_seconds=None))  # with --stop
+    print_tree_report(replace(report, pause_seconds=None))  # with --stop
     assert "predicted 250 ms" not in capsys.readouterr().out
 
 

@@ -17,20 +17,26 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.lead import cluster_take
-from cw_snapshot.coordinator.lead.agent_links import Arrived, Ended, NodeLinks
+from cw_snapshot.coordinator.lead import failures
+from cw_snapshot.coordinator.lead.agent_links import NodeLinks
 from cw_snapshot.coordinator.lead.conduct import Conductor
 from cw_snapshot.coordinator.node.gpu_take import GpuTakeWork
+from cw_snapshot.coordinator.node.work import Workplace
 from cw_snapshot.coordinator.node.worker import Worker
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import GPU_TAKE, Barrier, Member, Outcome, Phase
+from cw_snapshot.coordinator.protocol.links import Arrived, Ended
+from cw_snapshot.coordinator.protocol.orders import TakeOrder
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.frames import Frames
+from cw_snapshot.coordinator.protocol.wire.orders import answer_of
+from cw_snapshot.coordinator.records.jobs import JobStore
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import gpu_restore, gpu_take
@@ -86,7 +92,7 @@ class Take(GpuNodeTake, WithoutCriu):
 class Work(GpuTakeWork):
     """A node's part of the take."""
 
-    def _look(self) -> dict[str, Any]:
+    def _preflight(self) -> dict[str, Any]:
         limits = deadlines.take_limits(deadlines.JobSize(1, 0), timedelta(seconds=60), stop=False)
         name = f"gpus-{self._root}"
         self._node = Take(tree.find(self._root), criu=find_criu(), name=name, limits=limits)
@@ -110,7 +116,7 @@ class Wires(NodeLinks):
 
     def _listen(self, node: str) -> None:
         while (message := self._ours[node].receive(wire.FromNode())) is not None:
-            self.inbox.put(Arrived(node, message.vote))
+            self.inbox.put(Arrived(node, answer_of(message.vote, node)))
         self.inbox.put(Arrived(node, Ended(None)))
         self._ours[node].close()
 
@@ -226,26 +232,18 @@ class GpuNodes:
         done = conductor.run(before)
         if barrier.outcome is Outcome.DONE:
             wires.finish(durable=True)
-        silent = conductor.settle(timedelta(seconds=60))
+        done.silent = conductor.settle(timedelta(seconds=60))
         for worker in workers:
             worker.join()
         if barrier.outcome is not Outcome.DONE:
-            raise cluster_take.failure(barrier, done, silent)
-        cluster_take._refuse_harm(done, "that was taken")
+            raise failures.of_take(done)
+        failures.refuse_harm(done, "that was taken")
 
     def _work(self, node: str, root: int, frames: Frames) -> None:
         worker = Worker(frames, Member(1, node, GPU_TAKE))
-        work = Work(
-            "gpus",
-            root,
-            None,
-            operation="take",
-            folder=self.folder,
-            open_repository=lambda: pytest.fail("nothing is stored"),
-            settings=Settings(),
-            broker=worker.broker,
-            progress=worker.progress,
-        )
+        nothing = partial(pytest.fail, "nothing is stored")
+        place = Workplace(Settings(), JobStore(self.folder), nothing, worker.broker, worker.progress)
+        work = Work(TakeOrder("gpus", root=root, gpu=True), place)
         try:
             worker.run(work)
         except CwError as error:

@@ -34,7 +34,7 @@ from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError, thread_states
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.lead.agent_links import Arrived, NodeLinks
+    from cw_snapshot.coordinator.protocol.links import Arrived
 
 
 def stop_wholly(pid: int) -> None:
@@ -131,7 +131,7 @@ def arrange_command(victim: str, side: str, phase: str) -> None:
     """Have something happen to the coordinator at its moment."""
     from cw_snapshot.coordinator.lead.agent_links import NodeLinks
     from cw_snapshot.coordinator.lead.conduct import Conductor
-    from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+    from cw_snapshot.coordinator.protocol.links import Answer
     from cw_snapshot.storage.repository import Repository
 
     struck: list[str] = []
@@ -143,7 +143,7 @@ def arrange_command(victim: str, side: str, phase: str) -> None:
         tell(links, what)
 
     def handled(conductor: Conductor, arrived: Arrived) -> Phase | None:
-        voted = isinstance(arrived.what, wire.Vote) and arrived.what.phase == phase
+        voted = isinstance(arrived.what, Answer) and arrived.what.vote.phase == phase
         if side == "after" and voted and not struck:
             struck.append(phase)  # the votes of the other nodes come later
             _strike_command(victim)

@@ -12,11 +12,12 @@ from typing import Any
 import grpc
 import pytest
 
-from cw_snapshot.coordinator.lead.agent_links import Ended, NodeLinks
+from cw_snapshot.coordinator.lead.agent_links import NodeLinks
 from cw_snapshot.coordinator.lead.cluster import AgentClient, Cluster, ClusterFileError, NodeUnreachableError
 from cw_snapshot.coordinator.node import agent
 from cw_snapshot.coordinator.node.agent import NotCoordinatorError
 from cw_snapshot.coordinator.protocol import tls
+from cw_snapshot.coordinator.protocol.links import Ended
 from cw_snapshot.coordinator.protocol.tls import CertificateError, Identity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service

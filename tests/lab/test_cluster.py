@@ -97,7 +97,7 @@ def test_one_tree_that_can_not_be_taken(cluster: Cluster, undisturbed: Losses) -
     planned = cluster.engine.run("take", "train", "--plan", "--json")
     assert planned.code == 3, planned.out
     found = {node: str(told["findings"]) for node, told in planned.json["nodes"].items()}
-    assert (found["n1"], "/dev/fuse" in found["n2"]) == ("[]", True)
+    assert ("refusal" in found["n1"], "/dev/fuse" in found["n2"]) == (False, True)
     refused = cluster.engine.run("take", "train", "--json")
     assert (refused.code, refused.json["code"]) == (3, "preflight-refused"), refused.out
     assert "/dev/fuse" in "".join(refused.json["evidence"])

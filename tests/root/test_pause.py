@@ -36,3 +36,14 @@ def test_nothing_is_imported(engine: Engine, tmp_path: Path) -> None:
         check=True,
     )
     assert "imported in the pause:\n" in done.stderr
+
+
+def test_one_machine_needs_no_wire(engine: Engine) -> None:
+    engine.counter()
+    for words in (["take", "counter", "--stop"], ["restore", "latest:counter"]):
+        command = [sys.executable, "-I", "-X", "importtime", "-m", "cw_snapshot.cli", *words]
+        imported = subprocess.run(
+            command, env=engine.environment, capture_output=True, text=True, check=True
+        ).stderr
+        assert "lead.conduct" in imported
+        assert "grpc" not in imported and "protocol.wire" not in imported

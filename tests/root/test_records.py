@@ -9,9 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.lead.restore import RestoreRequest, restore
+from cw_snapshot.coordinator.lead.requests import RestoreRequest
+from cw_snapshot.coordinator.lead.restore import restore
+from cw_snapshot.coordinator.lead.site import Quiet
+from cw_snapshot.coordinator.lead.this_machine import ThisMachine
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
-from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.jobs import JobRecord
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.storage.repository import Repository
@@ -20,7 +24,7 @@ from tests.engine import COMMAND, COUNTER, Engine, eventually
 pytestmark = pytest.mark.root
 
 
-class FullStore(JobStore):
+class FullStore(JobRecords):
     """A state directory without room; it remembers what it could not save."""
 
     def save(self, record: JobRecord) -> None:
@@ -33,11 +37,6 @@ class FullStore(JobStore):
         except procfs.ProcessGoneError:
             return True
         return stat.starttime != self.record.init_starttime or stat.state in "ZX"
-
-
-class Quiet:
-    def phase(self, name: str) -> None: ...
-    def pages(self, done: int, total: int) -> None: ...
 
 
 def test_a_job_that_cannot_be_recorded_is_ended(engine: Engine) -> None:
@@ -57,7 +56,12 @@ def test_a_restored_job_that_cannot_be_recorded_is_ended(engine: Engine) -> None
     repository = Repository.open(engine.repository)
     settings = Settings(state_dir=engine.state, repository=str(engine.repository))
     with pytest.raises(OSError, match="No space"):
-        restore(RestoreRequest(repository.find("latest:counter")), store, repository, settings, Quiet())
+        restore(
+            RestoreRequest(repository.find("latest:counter")),
+            ThisMachine(store, settings),
+            repository,
+            Quiet(),
+        )
     eventually("it has ended", store.ended, 10)
     engine.assert_clean()
     engine.restore("latest:counter")
@@ -82,3 +86,11 @@ def test_limits_of_the_caller(engine: Engine) -> None:
         ["bash", "-c", limited, COMMAND, "take", "counter"], env=engine.environment, check=False
     )
     assert done.returncode == 0
+
+
+def test_a_name_means_the_job_that_was_started_last(engine: Engine) -> None:
+    """No cluster file is set: a command that asked the old nodes would fail."""
+    engine.store.cluster.save(ClusterJob("counter", 0, ["n1"], ["train"], "2020-01-02T03:04:05+00:00"))
+    engine.counter()
+    for command in ("links", "logs", "take", "stop"):
+        engine.ok(command, "counter")

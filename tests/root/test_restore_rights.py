@@ -11,13 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.lead.restore import RestoreRequest, restore
+from cw_snapshot.coordinator.lead.requests import RestoreRequest
+from cw_snapshot.coordinator.lead.restore import restore
+from cw_snapshot.coordinator.lead.site import Quiet
+from cw_snapshot.coordinator.lead.this_machine import ThisMachine
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot import restore as node_restore
 from cw_snapshot.storage.repository import Repository
 from tests.engine import COUNTER, Engine, eventually
-from tests.take_here import Quiet
 
 pytestmark = pytest.mark.root
 
@@ -92,7 +94,9 @@ def test_a_link_made_at_the_last_moment(engine: Engine, home: Path, monkeypatch:
     repository, before = Repository.open(engine.repository), engine.log("job")
     request = RestoreRequest(repository.find("latest:job"))
     with pytest.raises(CwError) as caught:
-        restore(request, engine.store, repository, load_settings(engine.environment, {}), Quiet())
+        restore(
+            request, ThisMachine(engine.store, load_settings(engine.environment, {})), repository, Quiet()
+        )
     assert f"it led to {home.parent}/vault/log" in caught.value.evidence[0]
     assert engine.log("job") == before, "the job never ran"
     engine.assert_clean()
@@ -142,6 +146,8 @@ def test_other_uids_need_trust(
     repository = Repository.open(engine.repository)
     request = RestoreRequest(repository.find("latest:job"))
     with pytest.raises(CwError) as caught:
-        restore(request, engine.store, repository, load_settings(engine.environment, {}), Quiet())
+        restore(
+            request, ThisMachine(engine.store, load_settings(engine.environment, {})), repository, Quiet()
+        )
     assert caught.value.evidence[0] == "a process runs as uid 1"
     assert engine.restore("latest:job", "--trust")["uids"] == [1, NOBODY]

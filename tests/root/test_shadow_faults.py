@@ -22,8 +22,8 @@ def test_a_failing_step_falls_back_to_reading_the_stopped_job(
     engine.job("regions", [built["regions"], engine.folder / "mapped.bin"])
     engine.wait_lines("regions", 3)
     report = take_here(engine, "regions", fault=Fault(step, errno.ENOMEM))
-    assert len(report.without_shadow) == 1
-    assert step.name.lower() in report.without_shadow[0]
+    assert len(report.local.without_shadow) == 1
+    assert step.name.lower() in report.local.without_shadow[0]
     assert_whole(engine.wait_lines("regions", 10))
     engine.assert_clean()
     engine.stop("regions")

@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.node.start import StartRequest
 from cw_snapshot.coordinator.protocol.epochs import Epochs
 from cw_snapshot.coordinator.protocol.tls import Identity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.cluster_records import JobRecords
 from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore
 from cw_snapshot.coordinator.state import BusyError
 
@@ -138,12 +139,12 @@ def test_no_start_beside_another_operation(tmp_path: Path) -> None:
 def test_a_name_means_the_job_that_began_last(tmp_path: Path) -> None:
     jobs, here = ClusterJobs(tmp_path), JobStore(tmp_path)
     jobs.save(ClusterJob("job", 0, ["n1"], ["train"], "2026-01-01T00:00:00+00:00"))
-    assert jobs.named("job", here) is not None
+    assert JobRecords(tmp_path).on_nodes("job") is not None
     began = JobRecord("job", 0, ["train"], "/", "log", "status", 1, 1, 2, "boot", "2026-01-02T00:00:00+00:00")
     here.save(began)
-    assert jobs.named("job", here) is None
+    assert JobRecords(tmp_path).on_nodes("job") is None
     here.save(replace(began, started="2025-12-31T00:00:00+00:00"))
-    assert jobs.named("job", here) is not None
+    assert JobRecords(tmp_path).on_nodes("job") is not None
 
 
 def test_epochs_go_on_from_what_nodes_have_seen(tmp_path: Path) -> None:

@@ -11,10 +11,11 @@ from datetime import timedelta
 
 import pytest
 
-from cw_snapshot.coordinator.lead.agent_links import Arrived, Ended
 from cw_snapshot.coordinator.lead.conduct import Conductor
 from cw_snapshot.coordinator.protocol.barrier import TAKE, Barrier, Outcome, Phase
+from cw_snapshot.coordinator.protocol.links import Arrived, Ended
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.orders import answer_of
 from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import InternalError
@@ -50,7 +51,7 @@ class Links:
         if phase is not Phase.ABORT:
             for node in NODES:
                 for what in self._answer(node, phase):
-                    self.inbox.put(Arrived(node, what))
+                    self.inbox.put(Arrived(node, what if isinstance(what, Ended) else answer_of(what, node)))
 
     def close(self) -> None:
         for node in NODES:

@@ -11,12 +11,17 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.lead.take import TakeRequest, _Take, take
+from cw_snapshot.coordinator.lead import direct_link
+from cw_snapshot.coordinator.lead.requests import TakeRequest
+from cw_snapshot.coordinator.lead.site import Quiet
+from cw_snapshot.coordinator.lead.take import take
+from cw_snapshot.coordinator.lead.this_machine import ThisMachine
+from cw_snapshot.coordinator.node.take import TakeWork
 from cw_snapshot.coordinator.node.take_errors import JobEndedError, TakeAbortedError
-from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore, new_record
-from cw_snapshot.coordinator.records.operations import Operation
+from cw_snapshot.coordinator.records.cluster_records import JobRecords
+from cw_snapshot.coordinator.records.jobs import JobRecord, new_record
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.signals import InterruptedBySignalError, interruptible
+from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.criu.session import CriuDiedError
 from cw_snapshot.snapshot.guard import JobHarmedError
@@ -53,16 +58,13 @@ class Store:
         return ChunkIndex(())
 
 
-class Writer:
-    def __enter__(self) -> Writer:
-        return self
-
-    def __exit__(self, *_: Any) -> None: ...
-
-
-class Quiet:
-    def phase(self, name: str) -> None: ...
-    def pages(self, stats: Any, total: int) -> None: ...
+def take_of(root: int, state: Path, progress: Any = None) -> None:
+    take(
+        TakeRequest("job", root),
+        ThisMachine(JobRecords(state), Settings(state)),
+        Store(),
+        progress or Quiet(),
+    )
 
 
 def failing(
@@ -73,13 +75,11 @@ def failing(
     monkeypatch: pytest.MonkeyPatch,
     record: JobRecord | None = None,
 ) -> None:
-    op = Operation("id", "take", "job", tmp_path)
-    take = _Take(TakeRequest("job", root, record), Store(), Settings(), Quiet(), op)  # type: ignore[arg-type]
-    take._root_start = started
-    monkeypatch.setattr(take, "_writer", lambda broker: Writer())
-    monkeypatch.setattr(take, "_checked_node", lambda: node)
-    with interruptible():
-        take.run()
+    def preflight(work: TakeWork) -> None:
+        work._node, work._root_start, work._record = node, started, record
+
+    monkeypatch.setattr(TakeWork, "_preflight", preflight)
+    take_of(root, tmp_path)
 
 
 def test_a_signal_does_not_interrupt_cleaning_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,13 +90,22 @@ def test_a_signal_does_not_interrupt_cleaning_up(tmp_path: Path, monkeypatch: py
     assert node.aborted == 1
 
 
+@pytest.mark.timeout(60)
+def test_a_fifo_in_the_place_of_crius_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Opening it would block the undoing for ever."""
+    node, us = Node(UsageError(what="first")), procfs.read_stat(os.getpid())
+    node.log = tmp_path / "dump.log"
+    os.mkfifo(node.log)
+    with pytest.raises(TakeAbortedError, match="could not be kept"):
+        failing(node, us.pid, us.starttime, tmp_path, monkeypatch)
+    assert node.aborted == 1
+
+
 def test_the_last_moment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A signal that comes when cleaning up begins."""
-    from cw_snapshot.coordinator.lead import take
-
     node = Node(UsageError(what="first"))
     us = procfs.read_stat(os.getpid())
-    monkeypatch.setattr(take, "ignore_signals", lambda: os.kill(os.getpid(), signal.SIGINT))
+    monkeypatch.setattr(direct_link, "ignore_signals", lambda: os.kill(os.getpid(), signal.SIGINT))
     with pytest.raises((TakeAbortedError, InterruptedBySignalError)):
         failing(node, us.pid, us.starttime, tmp_path, monkeypatch)
     assert node.aborted == 1
@@ -119,21 +128,18 @@ def test_a_job_that_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, worse
 def test_a_job_that_ended_while_it_was_looked_at(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whichever process was missed first; one of a job that goes on is another matter."""
     with subprocess.Popen(["sleep", "600"]) as process:
-        op = Operation("id", "take", "job", tmp_path)
-        taking = _Take(TakeRequest("job", process.pid, None), Store(), Settings(), Quiet(), op)  # type: ignore[arg-type]
 
-        def gone() -> None:
-            taking._root_start = procfs.read_stat(process.pid).starttime
+        def gone(work: TakeWork) -> None:
+            work._root_start = procfs.read_stat(process.pid).starttime
             raise procfs.ProcessGoneError(pid=7)
 
-        monkeypatch.setattr(taking, "_writer", lambda broker: Writer())
-        monkeypatch.setattr(taking, "_checked_node", gone)
+        monkeypatch.setattr(TakeWork, "_preflight", gone)
         with pytest.raises(procfs.ProcessGoneError):
-            taking.run()
+            take_of(process.pid, tmp_path)
         process.kill()
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
         with pytest.raises(JobEndedError):
-            taking.run()
+            take_of(process.pid, tmp_path)
 
 
 class Interrupting:
@@ -142,13 +148,10 @@ class Interrupting:
     def phase(self, name: str) -> None:
         os.kill(os.getpid(), signal.SIGTERM)
 
-    def pages(self, stats: Any, total: int) -> None: ...
-
 
 def test_an_interrupted_take_says_how_the_job_stands(tmp_path: Path) -> None:
-    request, settings = TakeRequest("job", os.getpid()), Settings(state_dir=tmp_path)
     with pytest.raises(TakeAbortedError, match=r"runs on .* Interrupted by SIGTERM") as caught:
-        take(request, JobStore(tmp_path), Store(), settings, Interrupting())  # type: ignore[arg-type]
+        take_of(os.getpid(), tmp_path, Interrupting())
     assert caught.value.exit_code == 4
 
 

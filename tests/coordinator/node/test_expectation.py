@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from cw_snapshot.coordinator.node.expectation import collapsed, repository_name
+from cw_snapshot.coordinator.node.expectation import collapsed
+from cw_snapshot.coordinator.opening import repository_name
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.cost.collapse import Candidate
 from cw_snapshot.snapshot.cost.predict import ForkSize, JobFacts

@@ -5,7 +5,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
-from cw_snapshot.coordinator.node.worker import Worker, take_settings
+from cw_snapshot.coordinator.node.worker import Worker, settings_for
 from cw_snapshot.coordinator.protocol.barrier import TAKE, Member, Phase
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors
@@ -22,9 +22,9 @@ def test_the_coordinator_decides_for_all_nodes() -> None:
     told = wire.Begin(repository="/r", pause_limit_seconds=60, take=wire.BeginTake(compression="small"))
     minute = timedelta(minutes=1)
     decided = Settings(threads=3, repository="/r", max_pause=minute, compression=Compression.SMALL)
-    assert take_settings(told, own) == decided
+    assert settings_for(told, own) == decided
     older = wire.Begin(pause_limit_seconds=60, take=wire.BeginTake())
-    assert take_settings(older, own) == replace(own, max_pause=minute)
+    assert settings_for(older, own) == replace(own, max_pause=minute)
 
 
 class Unlucky:

@@ -1,0 +1,274 @@
+"""Nodes of a cluster: each tree's work runs in a worker of its node's agent."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import asdict, replace
+from datetime import timedelta
+from functools import partial
+
+from cw_snapshot.coordinator.allocation import allocation_end, labels_here
+from cw_snapshot.coordinator.lead import failures
+from cw_snapshot.coordinator.lead.agent_links import NodeLinks
+from cw_snapshot.coordinator.lead.cluster import AgentClient, Cluster, NoClusterError, answers_of, ask_all
+from cw_snapshot.coordinator.lead.cluster_findings import without_inner_connections
+from cw_snapshot.coordinator.lead.cluster_jobs import StillRuns, refuse_if_running
+from cw_snapshot.coordinator.lead.conduct import Conducted
+from cw_snapshot.coordinator.lead.placement import OldTree, choose_nodes, member_names, place
+from cw_snapshot.coordinator.lead.reports import TakeReport
+from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
+from cw_snapshot.coordinator.lead.site import Landing, Site
+from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.protocol.barrier import Outcome, Phase
+from cw_snapshot.coordinator.protocol.epochs import Epochs
+from cw_snapshot.coordinator.protocol.links import Facts, Links
+from cw_snapshot.coordinator.protocol.orders import Order
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.orders import to_wire
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.jobs import JobNotFoundError, now_text
+from cw_snapshot.coordinator.records.operation_records import last_durable
+from cw_snapshot.coordinator.records.operations import new_name
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.signals import InterruptedBySignalError
+from cw_snapshot.errors import CwError, UsageError
+from cw_snapshot.storage.commit import Commit
+from cw_snapshot.storage.interfaces import ChunkBroker
+from cw_snapshot.storage.repository import Repository
+
+
+class AgentSite(Site):
+    """:raises NoClusterError: on first use, if there is no `cluster` and the settings name none."""
+
+    in_cluster = True
+
+    def __init__(
+        self, store: JobRecords, settings: Settings, nodes: Sequence[str], cluster: Cluster | None = None
+    ) -> None:
+        super().__init__(store, settings)
+        self.nodes = list(nodes)
+        self._loaded = cluster
+        self._clients: Mapping[str, AgentClient] = {}
+        self._facts: Mapping[str, wire.NodeFacts] = {}
+        self._bytes: dict[str | None, tuple[int, int]] = {}
+        self._sums = (0, 0)
+
+    @property
+    def _cluster(self) -> Cluster:
+        if self._loaded is None:
+            if self.settings.cluster is None:
+                raise NoClusterError()
+            self._loaded = Cluster.load(self.settings.cluster)
+        return self._loaded
+
+    def _job(self, job: str) -> ClusterJob:
+        if (found := self.store.cluster.find(job)) is None:
+            raise JobNotFoundError(job=job)
+        return found
+
+    def _lock(self, job: str) -> AbstractContextManager[None]:
+        return self.store.cluster.alone(job)
+
+    def _connect(self, job: str, nodes: Sequence[str]) -> None:
+        """Once in each session."""
+        if not self._clients:
+            self._clients = self._held.enter_context(self._cluster.connect(nodes))
+            self._held.callback(setattr, self, "_clients", {})
+            self._facts = answers_of(ask_all({n: partial(c.describe, job) for n, c in self._clients.items()}))
+
+    @property
+    def _interfaces(self) -> dict[str, dict[str, list[str]]]:
+        """Addresses of every node by interface, without those for management."""
+        return {
+            node: {i.name: list(i.addresses) for i in found.interfaces if not i.name.startswith("mgmt")}
+            for node, found in self._facts.items()
+        }
+
+    def link(
+        self,
+        nodes: Sequence[str],
+        orders: Sequence[Order],
+        repository: Repository | None,
+        broker: ChunkBroker,
+        *,
+        gpu: bool,
+    ) -> Links:
+        job, members = orders[0].job, member_names(nodes)
+        self._connect(job, nodes)
+        newest = max(facts.newest_epoch for facts in self._facts.values())
+        common = wire.Begin(
+            epoch=Epochs(self.settings.state_dir / "epochs.json").next(job, newest),
+            operation=self.op.id if self.op else new_name("plan"),
+            repository_key=repository.config.master if repository else None,
+        )
+        begins = {m: to_wire(order, self.settings, gpu=gpu) for m, order in zip(members, orders, strict=True)}
+        for begin in begins.values():
+            begin.MergeFrom(common)
+        return NodeLinks(
+            {m: self._clients[node] for m, node in zip(members, nodes, strict=True)}, begins, broker
+        )
+
+    def before(self, phase: Phase) -> None:
+        if phase is Phase.PAGES:
+            self.stage(phase)
+        elif self.op:
+            self.op.phase(phase)
+
+    def bytes_done(self, member: str | None, done: int, total: int) -> None:
+        before, self._bytes[member] = self._bytes.get(member, (0, 0)), (done, total)
+        self._sums = self._sums[0] + done - before[0], self._sums[1] + total - before[1]
+        self._progress.bytes_done(*self._sums)
+        if self.op:
+            self.op.progress(done, total, member)
+
+    def _kill(self, job: str, incarnation: int, nodes: Mapping[int, str]) -> dict[str, str]:
+        """Kill the trees of these numbers. Returns the nodes where that failed, and why."""
+        answers = ask_all(
+            {t: partial(self._clients[n].end, job, t, timedelta(), incarnation) for t, n in nodes.items()}
+        )
+        return {nodes[tree]: a.message for tree, a in answers.items() if isinstance(a, CwError)}
+
+    # -- takes --------------------------------------------------------------------------
+
+    def check(self, request: TakeRequest) -> Facts:
+        if request.collapse:
+            raise UsageError(
+                what=f"job {request.job} runs on nodes of a cluster; --collapse needs one that does not"
+            )
+        return {}
+
+    def watch(self, request: TakeRequest) -> Callable[[], bool]:
+        return StillRuns(self._job(request.job), self._cluster)
+
+    def expected_durable(self, request: TakeRequest) -> float | None:
+        return last_durable(self.settings.state_dir, request.job)
+
+    def findings(self, job: str, facts: Mapping[str, Facts]) -> dict[str, Facts]:
+        found = {member: told["findings"] for member, told in facts.items()}
+        kept = without_inner_connections(found, self._job(job).former_addresses)
+        return {member: {**told, "findings": kept[member]} for member, told in facts.items()}
+
+    def summary(self, report: TakeReport) -> tuple[int, Facts]:
+        job = self._job(report.job)
+        return job.incarnation, {
+            "take": {
+                "pause_seconds": report.pause_seconds,
+                "node_times": report.node_times,
+                "pages": report.pages,
+            },
+            "processes": report.processes,
+            "cluster_job": asdict(job),
+            "interfaces": self._interfaces,
+            "records": [facts["record"] for facts in report.node_facts.values()],
+            "job": None,
+        }
+
+    def raise_take_failure(self, done: Conducted, snapshot: str) -> None:
+        finished = done.barrier.outcome is Outcome.DONE
+        if done.raised and (finished or not isinstance(done.raised, InterruptedBySignalError)):
+            raise done.raised
+        if not finished:
+            raise failures.of_take(done) from done.raised
+        failures.refuse_harm(done, snapshot)
+
+    def end_silent(self, job: str, done: Conducted) -> list[str]:
+        silent = {
+            t: self.nodes[t] for t, member in enumerate(member_names(self.nodes)) if member in done.silent
+        }
+        return [
+            f"the tree on {node} may still run, and goes on without the others: {why}. "
+            f"`cw-snapshot stop {job}` ends it"
+            for node, why in self._kill(job, self._job(job).incarnation, silent).items()
+        ]
+
+    # -- restores -----------------------------------------------------------------------
+
+    def accept(self, commit: Commit) -> None:
+        choose_nodes(len(commit.nodes), self.nodes)
+
+    @contextmanager
+    def landing(self, request: RestoreRequest, commit: Commit, repository: Repository) -> Iterator[Landing]:
+        job, cluster, known = commit.job, self._cluster, self.store.cluster.find(commit.job)
+        where = self._may_run_on(commit, known)
+        if self.op is None:
+            refuse_if_running(job, where, cluster, request.assume_dead)
+            yield self._place(commit, repository)
+            return
+        name, needed = self.op.id, [node for node in where if node not in request.assume_dead]
+        try:
+            refuse_if_running(job, needed, cluster.only(needed))
+            with ThreadPoolExecutor(1) as aside:
+                # All other nodes may be dead, and that takes time to find out.
+                awake = aside.submit(refuse_if_running, job, needed, cluster, request.assume_dead, name)
+
+                def confirm() -> None:
+                    # Another machine may have begun when we did. By now each of us is known to its nodes,
+                    # so at least one finds the other.
+                    refuse_if_running(job, [], awake.result(), operation=name)
+
+                incarnation = max(commit.incarnation, known.incarnation if known else 0) + 1
+                landing = replace(self._place(commit, repository), incarnation=incarnation, confirm=confirm)
+                with self._recorded(commit, landing, known):
+                    yield landing
+        except InterruptedBySignalError as error:
+            raise failures.RestoreAbortedError(cause=error.message, fix="restore again.") from error
+
+    def _may_run_on(self, commit: Commit, known: ClusterJob | None) -> list[str]:
+        """A job that another machine started is known by its snapshot alone."""
+        nodes = list(known.may_run_on) if known else []
+        if known is None or known.incarnation <= commit.incarnation:
+            taken = (commit.summary.get("cluster_job") or {}).get("nodes", [])
+            # A requeued job has another allocation, and maybe another cluster file.
+            nodes += [node for node in taken if node in self._cluster.nodes]
+        return nodes
+
+    def _place(self, commit: Commit, repository: Repository) -> Landing:
+        nodes = choose_nodes(len(commit.nodes), self.nodes)
+        self._connect(commit.job, nodes)
+        known = commit.summary.get("interfaces", {})
+        taken = [(m.node, open_tree(repository, m.ref).metadata) for m in commit.nodes]
+        old = [OldTree(node, known.get(node, {}), tree["sockets"]) for node, tree in taken]
+        former = (commit.summary.get("cluster_job") or {}).get("former_addresses", {})
+        return Landing(
+            nodes, 0, place(old, nodes, self._interfaces, former), any("gpu" in tree for _, tree in taken)
+        )
+
+    @contextmanager
+    def _recorded(self, commit: Commit, landing: Landing, known: ClusterJob | None) -> Iterator[None]:
+        """Record the incarnation first: should we die, the next restore asks these nodes too."""
+        assert landing.placement is not None
+        before = commit.summary.get("cluster_job") or commit.summary.get("job") or {}
+        record = ClusterJob(
+            id=commit.job,
+            incarnation=landing.incarnation,
+            nodes=list(landing.nodes),
+            command=before.get("command", []),
+            started=now_text(),
+            user=before.get("user", ""),
+            labels=labels_here(before.get("labels", {}), os.environ),
+            restored_from=commit.snapshot,
+            former_addresses=landing.placement.former,
+            ends=allocation_end(os.environ),
+        )
+        self.store.cluster.save(record)
+        try:
+            yield
+        except failures.RestoreUnsureError:
+            raise
+        except BaseException:
+            self.store.cluster.put_back(commit.job, known)
+            raise
+
+    def raise_restore_failure(self, job: str, done: Conducted, landing: Landing) -> None:
+        outcome = done.barrier.outcome
+        if done.raised and not isinstance(done.raised, InterruptedBySignalError):
+            raise done.raised
+        if outcome is not Outcome.DONE:
+            # After GO, a node that has heard COMPLETE keeps its tree.
+            running = dict(enumerate(landing.nodes)) if outcome is Outcome.LOST else {}
+            raise failures.of_restore(
+                job, done, self._kill(job, landing.incarnation, running)
+            ) from done.raised

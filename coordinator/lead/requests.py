@@ -1,0 +1,49 @@
+"""What the user asks of a take or a restore, wherever the job runs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from cw_snapshot.coordinator.protocol.orders import TakeOrder
+from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.storage.commit import SnapshotRef
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.memory.journal import Fault
+
+
+@dataclass(frozen=True, slots=True)
+class TakeRequest:
+    """The options of `cw-snapshot take`."""
+
+    job: str
+    pid: int = 0
+    """Root of a tree that we did not start; 0 for a job."""
+    stop: bool = False
+    name: str | None = None
+    force: bool = False
+    collapse: bool = False
+    """Make huge pages of the job's small ones first."""
+    gpu: bool = False
+    """It may use GPUs."""
+    fault: Fault | None = None
+    """Test switch."""
+
+    def order(self, tree: int = 0, *, plan_only: bool = False) -> TakeOrder:
+        """One tree's share."""
+        return TakeOrder(
+            self.job, tree, self.pid, self.stop, self.force, self.gpu, plan_only, self.collapse, self.fault
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreRequest:
+    """The options of `cw-snapshot restore`."""
+
+    snapshot: SnapshotRef
+    files: FilePolicy = FilePolicy.REFUSE
+    redirect_to: Path | None = None
+    assume_dead: Sequence[str] = ()

@@ -1,0 +1,181 @@
+"""Where a job's trees are: on this machine, or on nodes with agents.
+
+Takes and restores run the same way on both. A site supplies the links, and knows what differs: which records
+and locks guard the job, and how much can be said about a failure.
+"""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+from cw_snapshot.coordinator.lead.conduct import Conducted
+from cw_snapshot.coordinator.lead.placement import Placement
+from cw_snapshot.coordinator.lead.reports import TakeReport
+from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
+from cw_snapshot.coordinator.opening import repository_name
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.links import Facts, Links
+from cw_snapshot.coordinator.protocol.orders import Order
+from cw_snapshot.coordinator.records.cluster_records import JobRecords
+from cw_snapshot.coordinator.records.operations import Operation, operation
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.signals import interruptible
+from cw_snapshot.storage.commit import Commit
+from cw_snapshot.storage.interfaces import ChunkBroker
+from cw_snapshot.storage.repository import Repository
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.node.take_report import TreeReport
+
+
+class Progress(Protocol):
+    """Shows people how far an operation is. Never called in the pause."""
+
+    def phase(self, name: str) -> None: ...
+    def bytes_done(self, done: int, total: int) -> None: ...
+
+
+class Quiet:
+    """Progress that nobody watches."""
+
+    def phase(self, name: str) -> None: ...
+    def bytes_done(self, done: int, total: int) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Landing:
+    """Where and as what a snapshot comes back."""
+
+    nodes: Sequence[str]
+    """Of each tree."""
+    incarnation: int
+    placement: Placement | None = None
+    """None outside a cluster."""
+    gpu: bool = False
+    """Members may have to wait for each other's GPUs."""
+    confirm: Callable[[], None] = lambda: None
+    """Called before any file changes; raises if the job turns out to run elsewhere."""
+
+
+class Site(ABC):
+    """One operation at a time runs within :meth:`session`."""
+
+    in_cluster: bool
+    nodes: list[str]
+    """For a take, the node of each tree; for a restore, those to choose from."""
+
+    def __init__(self, store: JobRecords, settings: Settings) -> None:
+        self.store = store
+        self.settings = settings
+        self.op: Operation | None = None
+        self.begun = 0.0
+        self._progress: Progress = Quiet()
+
+    @contextmanager
+    def session(self, kind: str, job: str, details: Facts | None, progress: Progress) -> Iterator[None]:
+        """Lock the job, record the operation as :attr:`op`, and turn the first signal into an error.
+
+        :param details: for the record; None for a plan, which is neither locked nor recorded.
+        """
+        self.op, self.begun, self._progress = None, time.monotonic(), progress
+        with ExitStack() as self._held:
+            if details is not None:
+                self._held.enter_context(self._lock(job))
+            self._held.enter_context(interruptible())
+            if details is not None:
+                known = {"repository": repository_name(self.settings), "settings": self.settings.to_json()}
+                nodes = self.nodes if self.in_cluster else None
+                self.op = self._held.enter_context(
+                    operation(self.settings, kind, job, details | known, nodes=nodes)
+                )
+            yield
+
+    def stage(self, name: str) -> None:
+        """Show and record what begins."""
+        self._progress.phase(name)
+        if self.op:
+            self.op.phase(name)
+
+    @abstractmethod
+    def _lock(self, job: str) -> AbstractContextManager[None]:
+        """:raises BusyError: another operation holds the job."""
+
+    @abstractmethod
+    def link(
+        self,
+        nodes: Sequence[str],
+        orders: Sequence[Order],
+        repository: Repository | None,
+        broker: ChunkBroker,
+        *,
+        gpu: bool,
+    ) -> Links:
+        """Give each node the order of the same index. Only a take's plan needs no repository."""
+
+    def before(self, phase: Phase) -> None:  # noqa: B027
+        """Called before each phase, also in the pause."""
+
+    def bytes_done(self, member: str | None, done: int, total: int) -> None:
+        """Show and record a member's progress."""
+        self._progress.bytes_done(done, total)
+        if self.op:
+            self.op.progress(done, total, member)
+
+    # -- takes --------------------------------------------------------------------------
+
+    @abstractmethod
+    def check(self, request: TakeRequest) -> Facts:
+        """Raise if the request can't be served here. Returns details for the operation's record."""
+
+    @abstractmethod
+    def watch(self, request: TakeRequest) -> Callable[[], bool]:
+        """A cheap test of whether all of the job still runs."""
+
+    @abstractmethod
+    def expected_durable(self, request: TakeRequest) -> float | None:
+        """Seconds until a snapshot would be durable, if known. Leaves signal handlers alone."""
+
+    @property
+    def tree_report(self) -> TreeReport | None:
+        """After :meth:`link`: the full account of the take, if its work runs in this process."""
+        return None
+
+    def findings(self, job: str, facts: Mapping[str, Facts]) -> dict[str, Facts]:
+        """The members' facts, without findings that hold only for a tree seen alone."""
+        return dict(facts)
+
+    @abstractmethod
+    def summary(self, report: TakeReport) -> tuple[int, Facts]:
+        """The job's incarnation and the summary for its commit (docs/internals/repository.md)."""
+
+    @abstractmethod
+    def raise_take_failure(self, done: Conducted, snapshot: str) -> None:
+        """If anything failed, raise the error whose exit code says what became of the job.
+
+        :param snapshot: the one that was committed, or empty.
+        """
+
+    def end_silent(self, job: str, done: Conducted) -> list[str]:
+        """After `take --stop`: kill trees that did not confirm their end. Returns notes on those left."""
+        return []
+
+    # -- restores -----------------------------------------------------------------------
+
+    @abstractmethod
+    def accept(self, commit: Commit) -> None:
+        """Raise if this kind of site can't restore the snapshot."""
+
+    @abstractmethod
+    def landing(
+        self, request: RestoreRequest, commit: Commit, repository: Repository
+    ) -> AbstractContextManager[Landing]:
+        """Place the trees and reserve the job's next incarnation; an error within takes that back."""
+
+    @abstractmethod
+    def raise_restore_failure(self, job: str, done: Conducted, landing: Landing) -> None:
+        """If anything failed, kill what still runs and raise."""

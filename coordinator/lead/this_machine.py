@@ -1,0 +1,158 @@
+"""A cluster of one: the job's only tree is here, and its work runs in the command's own process."""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+from cw_snapshot.coordinator.lead.conduct import Conducted
+from cw_snapshot.coordinator.lead.direct_link import DirectLink
+from cw_snapshot.coordinator.lead.reports import TakeReport
+from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
+from cw_snapshot.coordinator.lead.site import Landing, Site
+from cw_snapshot.coordinator.limits import refuse_low_limits
+from cw_snapshot.coordinator.node.roles import work_for
+from cw_snapshot.coordinator.node.work import Workplace
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.links import Facts, Links
+from cw_snapshot.coordinator.protocol.orders import Order
+from cw_snapshot.coordinator.records.cluster_records import JobRecords
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import exclusive
+from cw_snapshot.errors import CwError, ExitCode, SystemFailedError
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.storage.broker import LocalBroker
+from cw_snapshot.storage.commit import Commit
+from cw_snapshot.storage.index import ChunkIndex
+from cw_snapshot.storage.interfaces import ChunkBroker
+from cw_snapshot.storage.repository import Repository
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.node.take import TakeWork
+    from cw_snapshot.coordinator.node.take_report import TreeReport
+
+
+class ClusterSnapshotError(CwError):
+    """Snapshot {snapshot} is of a job on nodes of a cluster: {nodes}.
+
+    Fix: name the nodes that it is to run on, with --nodes.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+def is_of_cluster(commit: Commit) -> bool:
+    """Whether the job ran on nodes of a cluster, be it one: their agents know whether it still does."""
+    return len(commit.nodes) != 1 or bool(commit.summary.get("cluster_job"))
+
+
+class ThisMachine(Site):
+    """Needs no agent, and imports nothing of gRPC."""
+
+    in_cluster = False
+
+    def __init__(self, store: JobRecords, settings: Settings) -> None:
+        super().__init__(store, settings)
+        self.nodes = [platform.node() or "node"]
+
+    def _lock(self, job: str) -> AbstractContextManager[None]:
+        refuse_low_limits()  # as a worker does
+        return exclusive(self.store.lock_path(job), job)
+
+    def link(
+        self,
+        nodes: Sequence[str],
+        orders: Sequence[Order],
+        repository: Repository | None,
+        broker: ChunkBroker,
+        *,
+        gpu: bool,
+    ) -> Links:
+        (node,), (order,) = nodes, orders
+
+        def opened() -> Repository:
+            assert repository is not None
+            return repository
+
+        progress, name = partial(self.bytes_done, None), self.op.id if self.op else ""
+        place = Workplace(
+            self.settings, self.store, opened, broker, progress, self.op, name, self.stage, self.begun
+        )
+        self._link = DirectLink(node, work_for(order, place))
+        return self._link
+
+    # -- takes --------------------------------------------------------------------------
+
+    def check(self, request: TakeRequest) -> Facts:
+        return {"root": request.pid or self.store.running(request.job).root_pid}
+
+    def watch(self, request: TakeRequest) -> Callable[[], bool]:
+        return partial(_still_runs, self.check(request)["root"])
+
+    def expected_durable(self, request: TakeRequest) -> float | None:
+        try:
+            self.link(
+                self.nodes, [request.order(plan_only=True)], None, LocalBroker(ChunkIndex(())), gpu=False
+            )
+            return float(self._link.work.do(Phase.PLAN)["predicted"]["durable_seconds"])
+        except (CwError, OSError):  # it is ending or changing
+            return None
+
+    @property
+    def _take(self) -> TakeWork:
+        return cast("TakeWork", self._link.work)
+
+    @property
+    def tree_report(self) -> TreeReport:
+        return self._take.report
+
+    def summary(self, report: TakeReport) -> tuple[int, Facts]:
+        (facts,), document = report.node_facts.values(), report.to_json()
+        kept = ("pause_seconds", "pause_parts_seconds", "compared", "collapse", "pages")
+        summary = {
+            "take": {key: document[key] for key in kept},
+            "processes": report.processes,
+            "original": facts["original"],
+            "job": facts["record"],
+        }
+        return facts["record"]["incarnation"] if facts["record"] else 0, summary
+
+    def raise_take_failure(self, done: Conducted, snapshot: str) -> None:
+        if (error := self._link.error or done.raised) is None:
+            return
+        if snapshot:
+            told = SystemFailedError(error) if isinstance(error, OSError) else error
+            if isinstance(told, CwError):
+                told.evidence += [*map(str, self.tree_report.findings), f"the snapshot {snapshot} is durable"]
+        else:
+            told = self._take.explain(error)
+        if told is error:
+            raise error
+        raise told from error
+
+    # -- restores -----------------------------------------------------------------------
+
+    def accept(self, commit: Commit) -> None:
+        if is_of_cluster(commit):
+            raise ClusterSnapshotError(
+                snapshot=commit.snapshot, nodes=", ".join(n.node for n in commit.nodes)
+            )
+
+    @contextmanager
+    def landing(self, request: RestoreRequest, commit: Commit, repository: Repository) -> Iterator[Landing]:
+        known = self.store.find(commit.job).record.incarnation if self.store.knows(commit.job) else 0
+        yield Landing(self.nodes, max(commit.incarnation, known) + 1 if self.op else 0)
+
+    def raise_restore_failure(self, job: str, done: Conducted, landing: Landing) -> None:
+        if error := self._link.error or done.raised:
+            raise error
+
+
+def _still_runs(root: int) -> bool:
+    try:
+        return procfs.read_stat(root).state not in "ZX"
+    except procfs.ProcessGoneError:
+        return False

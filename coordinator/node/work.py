@@ -1,0 +1,67 @@
+"""One member's part of an operation. The barrier decides when a phase is done; a work does it."""
+
+from __future__ import annotations
+
+import os
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.links import Facts
+from cw_snapshot.coordinator.records.jobs import JobStore
+from cw_snapshot.coordinator.records.operations import Operation
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.storage.interfaces import ChunkBroker
+from cw_snapshot.storage.repository import Repository
+
+
+@dataclass(frozen=True, slots=True)
+class Workplace:
+    """What a work needs around it, in a worker and in the command alike."""
+
+    settings: Settings
+    store: JobStore
+    repository: Callable[[], Repository]
+    broker: ChunkBroker
+    progress: Callable[[int, int], None]
+    """Bytes done and in all. May raise, to end the phase."""
+    op: Operation | None = None
+    """Keeps the logs. A plan has none."""
+    name: str = ""
+    """Of the work folder; unique on this machine."""
+    stage: Callable[[str], None] = lambda _: None
+    """Names what begins, for people. Never called in the pause."""
+    begun: float = field(default_factory=time.monotonic)
+
+    @property
+    def guard_log(self) -> Path:
+        return self.op.folder / "guard.log" if self.op else Path(os.devnull)
+
+    def keep_log(self, log: Path | None, error: BaseException | None) -> None:
+        """Save criu's log with the operation's record. Never raises and never blocks."""
+        if self.op is not None:
+            self.op.keep_log(log, error)
+
+
+class Work(ABC):
+    """`do` for each phase in order, then `finish`; or `undo` at any point."""
+
+    stopped_since: float | None = None
+    """CLOCK_MONOTONIC since which the tree waits for the others; None while it does not."""
+    pause_limit = 0.0
+    """Seconds after that at which a worker undoes the work by itself."""
+
+    @abstractmethod
+    def do(self, phase: Phase) -> Facts:
+        """Do one phase."""
+
+    @abstractmethod
+    def finish(self, *, durable: bool) -> None:
+        """Clean up after the last phase."""
+
+    @abstractmethod
+    def undo(self, error: BaseException | None = None) -> None:
+        """Resume a taken tree, or kill a half-restored one. Raises if the job was harmed."""

@@ -1,0 +1,70 @@
+"""How the conductor reaches the members of an operation, and what comes back.
+
+There are two kinds of links: a direct call in the same process, and streams to agents. Both also carry a
+member's questions within a phase: its claims of chunks go to the lead's broker.
+"""
+
+from __future__ import annotations
+
+import queue
+from abc import ABC, abstractmethod
+from dataclasses import dataclass, field
+from typing import Any
+
+from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
+from cw_snapshot.errors import CwError
+
+Facts = dict[str, Any]
+"""What a member reports of a phase; fit for JSON."""
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """A vote, with the facts of a yes or the error of a no."""
+
+    vote: Vote
+    facts: Facts = field(default_factory=dict)
+    error: CwError | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class BytesDone:
+    """Progress within a phase."""
+
+    done: int
+    total: int
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """A member will say no more."""
+
+    error: CwError | None
+    """Set if its link broke."""
+
+
+@dataclass(frozen=True, slots=True)
+class Arrived:
+    """A message from a member."""
+
+    node: str
+    what: Answer | BytesDone | Ended
+
+
+class Links(ABC):
+    """The links to all members of one operation. No method raises a member's error: it arrives as a vote."""
+
+    epoch: int
+    inbox: queue.Queue[Arrived]
+
+    @abstractmethod
+    def tell(self, phase: Phase) -> None:
+        """Send a phase to every member."""
+
+    @abstractmethod
+    def finish(self, *, durable: bool) -> None:
+        """End the operation after its last phase. Only with `durable` does `take --stop` kill the trees."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Say no more. A member that has not finished undoes its part; each then sends :class:`Ended`."""

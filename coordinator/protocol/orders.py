@@ -1,0 +1,75 @@
+"""What the lead asks of one member of an operation.
+
+Each member gets its own order, which is its role. All orders of an operation have the same phases.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from cw_snapshot.coordinator.protocol.barrier import GPU_TAKE, PLAN_ONLY, RESTORE, TAKE, Phase
+from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.storage.manifest import ManifestRef
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.memory.journal import Fault
+
+
+@dataclass(frozen=True, slots=True)
+class TakeOrder:
+    """Take one tree."""
+
+    job: str
+    tree: int = 0
+    root: int = 0
+    """Pid of a tree that we did not start; 0 for the job's own."""
+    stop: bool = False
+    force: bool = False
+    gpu: bool = False
+    plan_only: bool = False
+    collapse: bool = False
+    """The wire carries neither this nor `fault`."""
+    fault: Fault | None = None
+
+    @property
+    def phases(self) -> tuple[Phase, ...]:
+        return PLAN_ONLY if self.plan_only else GPU_TAKE if self.gpu else TAKE
+
+
+@dataclass(frozen=True, slots=True)
+class Readdressing:
+    """Old addresses mapped to new ones; `BeginRestore` in wire/agent.proto explains each table."""
+
+    own: Mapping[str, str]
+    peers: Mapping[str, str]
+    endpoints: Mapping[str, str]
+    former: Mapping[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreOrder:
+    """Restore one tree."""
+
+    job: str
+    tree: int
+    snapshot: str
+    manifest: ManifestRef
+    incarnation: int
+    record: Mapping[str, Any]
+    """The tree's JobRecord at the take; empty for a tree that we did not start."""
+    files: FilePolicy
+    redirect_to: Path | None
+    trust: bool
+    plan_only: bool
+    addresses: Readdressing | None = None
+    """None outside a cluster: the tree is the whole job, and keeps its addresses."""
+
+    @property
+    def phases(self) -> tuple[Phase, ...]:
+        return PLAN_ONLY if self.plan_only else RESTORE
+
+
+Order = TakeOrder | RestoreOrder

@@ -1,0 +1,95 @@
+"""Orders and votes in the messages of agent.proto."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
+from cw_snapshot.coordinator.protocol.links import Answer
+from cw_snapshot.coordinator.protocol.orders import Order, Readdressing, RestoreOrder, TakeOrder
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire import remote_errors, service
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.storage.manifest import ManifestRef
+
+
+def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
+    """The first message to a member, still without epoch, operation and key.
+
+    :param gpu: the job uses GPUs.
+    """
+    begin = wire.Begin(
+        job=order.job,
+        tree=order.tree,
+        repository=settings.repository or "",
+        protocol=service.needed_protocol(gpu=gpu),
+    )
+    if isinstance(order, TakeOrder):
+        if order.plan_only:
+            begin.protocol = service.PLAN_PROTOCOL
+        begin.pause_limit_seconds = deadlines.pause(settings.max_pause, stop=order.stop).total_seconds()
+        begin.take.CopyFrom(
+            wire.BeginTake(
+                root=order.root,
+                stop=order.stop,
+                force=order.force,
+                compression=settings.compression.value,
+                gpu=order.gpu,
+                plan_only=order.plan_only,
+            )
+        )
+        return begin
+    assert order.addresses is not None, "trees on agents are placed"
+    begin.pause_limit_seconds = deadlines.restored_hold(gpu=gpu).total_seconds()
+    begin.restore.CopyFrom(
+        wire.BeginRestore(
+            manifest=order.manifest.digest,
+            manifest_size=order.manifest.size,
+            snapshot=order.snapshot,
+            incarnation=order.incarnation,
+            record=json.dumps(order.record),
+            own_addresses=order.addresses.own,
+            peer_addresses=order.addresses.peers,
+            endpoints=order.addresses.endpoints,
+            former_addresses=order.addresses.former,
+            files=order.files.value,
+            redirect_to=str(order.redirect_to or ""),
+            trust=order.trust,
+            plan_only=order.plan_only,
+        )
+    )
+    return begin
+
+
+def from_wire(begin: wire.Begin) -> Order:
+    """The order in a first message."""
+    if begin.WhichOneof("kind") == "take":
+        take = begin.take
+        return TakeOrder(begin.job, begin.tree, take.root, take.stop, take.force, take.gpu, take.plan_only)
+    told = begin.restore
+    tables = (told.own_addresses, told.peer_addresses, told.endpoints, told.former_addresses)
+    return RestoreOrder(
+        begin.job,
+        begin.tree,
+        told.snapshot,
+        ManifestRef(told.manifest, told.manifest_size, None),
+        told.incarnation,
+        json.loads(told.record or "{}"),
+        FilePolicy(told.files),
+        Path(told.redirect_to) if told.redirect_to else None,
+        told.trust,
+        told.plan_only,
+        Readdressing(*map(dict, tables)),
+    )
+
+
+def answer_of(vote: wire.Vote, node: str) -> Answer:
+    """:raises ValueError: the vote can't be read."""
+    if vote.yes:
+        return Answer(Vote(vote.epoch, node, Phase(vote.phase), True), json.loads(vote.json))
+    error = remote_errors.from_text(vote.json, node)
+    why = error.message.removeprefix(f"{node}: ")  # the barrier adds the name
+    return Answer(Vote(vote.epoch, node, Phase(vote.phase), False, why), error=error)
