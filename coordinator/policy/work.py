@@ -150,8 +150,7 @@ class RealWork(Work):
 
     def _warn(self, job: str, report: Mapping[str, Any]) -> None:
         """Log the findings of a take, except kinds that the previous take also had."""
-        parts = [report, *report.get("node_facts", {}).values()]
-        found = together(Finding.from_json(one) for part in parts for one in part.get("findings", []))
+        found = together(map(Finding.from_json, report.get("findings", [])))
         for finding in found:
             if finding.code not in self._warned.get(job, ()):
                 self._tell(f"{job}: warning: {finding}")

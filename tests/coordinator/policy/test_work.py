@@ -82,7 +82,7 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
 
 def test_a_warning_of_takes_is_logged_when_it_appears(bench: Bench) -> None:
     warned = {"findings": [{"code": "database", "severity": "warning", "what": "a database"}]}
-    for more, count in ((warned, 1), (warned, 1), ({}, 1), ({"node_facts": {"n1": warned}}, 2)):
+    for more, count in ((warned, 1), (warned, 1), ({}, 1), (warned, 2)):
         bench.ends["take"] = Ended(0, {**TOOK, **more})
         bench.do()
         assert bench.told.count("a: warning: a database") == count
