@@ -17,8 +17,6 @@ from __future__ import annotations
 
 import errno
 import os
-import select
-import socket
 import time
 from contextlib import nullcontext, suppress
 from datetime import timedelta
@@ -30,8 +28,7 @@ from cw_snapshot.snapshot import describe, mended_images, skeleton
 from cw_snapshot.snapshot.cost.predict import JobFacts
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
-from cw_snapshot.snapshot.criu.session import Callback, CriuSession, CriuTimeoutError
-from cw_snapshot.snapshot.dump_session import give_up_dump, start_dump
+from cw_snapshot.snapshot.dump_session import DumpSession
 from cw_snapshot.snapshot.entering import Entrance, entrance
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.guard import Guard, NoGuardError, claim, put_right
@@ -89,9 +86,8 @@ class NodeTake:
         self._way: Entrance | None = None
         self._foresight: dict[int, Foresight] = {}
         self._work: WorkFolder | None = None
-        self._session: CriuSession | None = None
+        self._session: DumpSession | None = None
         self._journal: Journal | None = None
-        self._hold: socket.socket | None = None
         self._pages: ShadowPages | None = None
         self._memory: dict[int, TaskMemory] = {}
         self._files = TakenFiles(self._root_dir, goes_on=limits.pause is not None)
@@ -159,23 +155,20 @@ class NodeTake:
         self._journal = Journal(work.path / "journal", room, hold=self._limits.hold, fault=self._fault)
         flags = {pid: seen.flags for pid, seen in self._foresight.items()}
         flags_fd = vm_flags.write_table(work.path / "vmflags", flags)
-        self._hold, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
-            self._session = start_dump(
+            self._session = DumpSession.start(
                 self.tree.root,
                 self._criu,
                 self._way,
                 self._images,
                 journal=self._journal.fd,
                 flags=flags_fd,
-                hold=theirs,
                 log_level=self._log_level,
                 started=guard.criu,
             )
-            guard.speaks_by(self._hold.fileno(), self._session.fileno())
-            self._session.until("pre-dump", self._limits.open)
+            guard.speaks_by(*self._session.sockets)
+            self._session.wait_ready(self._limits.open)
         finally:
-            theirs.close()
             os.close(flags_fd)
 
     # -- the pause ----------------------------------------------------------------------
@@ -205,13 +198,11 @@ class NodeTake:
         """Let criu dump; it then waits in post-dump, and what only a stopped job can tell has
         been read."""
         session = self._running_session
-        session.answer(True)
-        session.until("query-ext-files", self._left(self._limits.skeleton))
+        session.freeze(self._left(self._limits.skeleton))
         self.times.mark("frozen")
         assert self._way is not None
         self._way.confirm()
-        session.answer(True)
-        session.until("post-dump", self._left(self._limits.skeleton))
+        session.dump(self._left(self._limits.skeleton))
         self.times.mark("dumped")
         self._threads = skeleton.stopped_threads(self._images, self.tree)
         self._read_while_stopped()
@@ -225,7 +216,7 @@ class NodeTake:
         return min(limit, max(self._limits.pause - passed, timedelta()))
 
     @property
-    def _running_session(self) -> CriuSession:
+    def _running_session(self) -> DumpSession:
         assert self._session is not None, "open() comes first"
         return self._session
 
@@ -243,32 +234,13 @@ class NodeTake:
     def shadow(self) -> None:
         """Answer post-dump: criu's exit hook makes the shadows, then criu is done. Where a shadow
         can't be made, the pages are copied while criu still holds the task."""
-        journal, hold, session = self._journal, self._hold, self._running_session
-        assert journal is not None and hold is not None and self._watch is not None
+        journal, session = self._journal, self._running_session
+        assert journal is not None and self._watch is not None
         # A clone that does not fit would have the kernel kill the job: no shadow dies first yet.
         fits = self._watch.spare() >= headroom.clone_bytes(self.tree)
         refuse = 0 if fits else errno.ENOMEM
         journal.make_shadows_of([m.ns_pid for m in self.tree.living], self._threads, refuse=refuse)
-        session.answer(True)
-        sources: list[socket.socket | CriuSession] = [hold, session]
-        while True:
-            limit = self._left(self._limits.shadow)
-            ready, _, _ = select.select(sources, [], [], limit.total_seconds())
-            if not ready:
-                raise CriuTimeoutError(stage="the shadows", seconds=limit.total_seconds())
-            if hold in ready:
-                if hold.recv(1) == b"H":
-                    self._copy_held(journal)
-                    hold.send(b"G")
-                else:
-                    sources.remove(hold)
-                continue
-            event = session.next("the shadows", limit)
-            if not isinstance(event, Callback):
-                break
-            session.answer(True)
-        if not event.success:
-            raise session.failure(event)
+        session.make_shadows(lambda: self._left(self._limits.shadow), lambda: self._copy_held(journal))
         self.times.mark("shadowed")
         dirty = [f"pid {e.pid}: {e.reason}" for e in journal.entries() if e.state is State.DIRTY]
         if dirty:
@@ -366,7 +338,7 @@ class NodeTake:
     def _undo(self) -> None:
         try:
             if self._session is not None and self._guard is not None:
-                give_up_dump(self._session, self._limits.give_up, self._guard.refuse_if_acted)
+                self._session.give_up(self._limits.give_up, self._guard.refuse_if_acted)
         finally:
             # A dead criu leaves sockets in repair mode, a table that drops packets, changed tasks.
             self._to_repair |= self._session is not None and self._session.died
@@ -385,6 +357,6 @@ class NodeTake:
 
     def _close(self) -> None:
         self._way = None
-        for part in (self._hold, self._session, self._pages, self._journal):
+        for part in (self._session, self._pages, self._journal):
             if part is not None:
                 part.close()

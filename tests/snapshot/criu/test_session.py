@@ -11,7 +11,7 @@ import pytest
 
 from cw_snapshot.snapshot.criu.binary import rpc
 from cw_snapshot.snapshot.criu.session import CriuDiedError, CriuSession
-from cw_snapshot.snapshot.dump_session import give_up_dump
+from cw_snapshot.snapshot.dump_session import DumpSession
 
 SHORT = timedelta(milliseconds=50)
 
@@ -24,8 +24,8 @@ def test_giving_up_fails(tmp_path: Path, dies: bool) -> None:
         session = CriuSession(ours, what="dump the job", log=tmp_path / "log", process=process)
         if dies:
             theirs.close()
-        with pytest.raises(CriuDiedError) as caught:
-            give_up_dump(session, SHORT, lambda: None)
+        with socket.socket(socket.AF_UNIX) as hold, pytest.raises(CriuDiedError) as caught:
+            DumpSession(session, hold).give_up(SHORT, lambda: None)
         assert caught.value.exit_code == 10
         assert session.died
         assert process.wait(10) == -9
