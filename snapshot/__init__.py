@@ -1,4 +1,4 @@
 """The node engine: one tree -> skeleton + pages, and back.
 
-Knows /proc, ptrace, CRIU and (later) GPUs. Knows no network, no store and no other node.
+Knows /proc, ptrace, CRIU and GPUs. Knows no network, no store and no other node.
 """

@@ -1,7 +1,7 @@
 """Containers: whether we run in one, and whether a job's mount namespace is safe to run criu in.
 
-criu runs as root in the mount namespace of the job, so whoever furnishes that namespace chooses what root
-executes. We enter only a namespace that takes root's rights to change and that shows our own programs.
+criu runs as root in the mount namespace of the job, so that namespace's mounts decide what root executes. We
+enter a namespace only if changing it requires root and it shows our own programs.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Mount:
 
     device: str
     source: str
-    """The folder of that device which is mounted."""
+    """The folder of that device that is mounted."""
     point: str
 
 
@@ -61,8 +61,9 @@ def parse_mounts(mountinfo: bytes) -> list[Mount]:
 def inside() -> bool:
     """Whether this command runs in a container.
 
-    It does below the host's pid namespace (Docker, Kubernetes), or on another root than pid 1 (enroot,
-    Apptainer, `hostPID`). Files such as /.dockerenv prove nothing: machines built from images have them too.
+    It does if it runs below the host's pid namespace (Docker, Kubernetes), or with a different root from pid
+    1 (enroot, Apptainer, `hostPID`). Files such as /.dockerenv prove nothing: machines built from images have
+    them too.
     """
 
     def root(pid: str) -> list[Mount]:
@@ -76,7 +77,7 @@ def inside() -> bool:
 
 
 def root_identity() -> str:
-    """Tells our root folder from others: the id of its file system, and its inode."""
+    """Identify our root folder by its file system id and inode."""
     return f"{os.statvfs('/').f_fsid:x}:{Path('/').stat().st_ino}"
 
 
@@ -96,7 +97,7 @@ class Namespace:
     checked is the one that is entered, even if the process moves to another meanwhile.
 
     :param kind: its name in /proc/PID/ns.
-    :raises OSError: the process is gone, or we may not look at it.
+    :raises OSError: the process is gone, or we may not inspect it.
     """
 
     def __init__(self, pid: int, kind: str) -> None:
@@ -106,7 +107,7 @@ class Namespace:
 
     @property
     def path(self) -> Path:
-        """By which our children open it."""
+        """The path by which our children open it."""
         return PROC / str(os.getpid()) / "fd" / str(self._fd)
 
     def has(self, pid: int) -> bool:
@@ -119,7 +120,7 @@ class Namespace:
 
 
 class UserNamespace(Namespace):
-    """Whoever makes one is root in it, and can furnish namespaces of every other kind."""
+    """A user namespace. Its creator is root inside and can set up namespaces of every other kind."""
 
     def __init__(self, pid: int) -> None:
         super().__init__(pid, "user")

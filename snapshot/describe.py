@@ -23,14 +23,15 @@ from cw_snapshot.snapshot.memory.families import Family
 
 SCHEMA = "cw-snapshot/tree/1"
 BEGAN = "CW_JOB_BEGAN"
-"""In the environment of a restored job's cw-init: :attr:`RootFacts.began`, which /proc no longer shows."""
+"""Environment variable of a restored job's cw-init. It holds :attr:`RootFacts.began`, which /proc no longer
+shows."""
 
 _TCP_STATES = {1: "established", 7: "closed", 10: "listening"}
 """include/net/tcp_states.h."""
 
 
 def process(member: Member) -> dict[str, Any]:
-    """Facts about a living process that are not in criu's images. Slow to read; before the stop."""
+    """Facts about a living process that are not in criu's images. Slow, so call it before the stop."""
     base = Path(f"/proc/{member.pid}")
     status = procfs.status(member.pid)
     return {
@@ -45,11 +46,11 @@ def process(member: Member) -> dict[str, Any]:
 
 
 def imaged_process(folder: Path, task: images.ImagedTask) -> dict[str, Any]:
-    """What criu's images tell of a process that began after the others were looked at."""
+    """Facts from criu's images about a process that started after we inspected the others."""
     facts: dict[str, Any] = {"pid": task.ns_pid}
     if images.has_memory(folder, task.ns_pid):
         (core,) = images.load(folder / f"core-{task.ns_pid}.img", "core", "core_entry")
-        comm = core.tc.comm  # bytes where the kernel has cut a name within a character
+        comm = core.tc.comm  # bytes if the kernel truncated the name inside a character
         if isinstance(comm, bytes):
             comm = comm.decode(errors="replace")
         facts |= {"comm": comm, "uid": core.thread_core.creds.uid, "threads": len(task.threads)}
@@ -57,7 +58,7 @@ def imaged_process(folder: Path, task: images.ImagedTask) -> dict[str, Any]:
 
 
 def words(path: Path) -> list[str]:
-    """Of a file in /proc that separates them by zeros; none when the process has ended."""
+    """The NUL-separated words of a file in /proc; none if the process has exited."""
     try:
         return [w.decode(errors="replace") for w in path.read_bytes().split(b"\0") if w]
     except OSError:
@@ -73,7 +74,7 @@ class RootFacts:
     stdio: dict[str, str]
     """Link texts of its descriptors 0, 1 and 2."""
     began: float
-    """When the job's first incarnation did, in seconds since 1970."""
+    """When the job's first incarnation started, in seconds since 1970."""
     uid: int
     tmpdir: str
 

@@ -17,7 +17,8 @@ _NSENTER = {"pid": "--pid", "net": "--net", "mnt": "--mount"}
 
 
 class NamespaceChangedError(CwError):
-    """Process {pid} moved to another namespace ({kinds}) after the take had checked it. The job runs on.
+    """Process {pid} moved to another namespace ({kinds}) after the take had checked it. The job keeps
+    running.
 
     Fix: take again, which checks the new namespace.
     """
@@ -27,7 +28,7 @@ class NamespaceChangedError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class Entrance:
-    """The checked namespaces of a tree. Keep it until criu has ended: it holds them open."""
+    """The checked namespaces of a tree. Keep it until criu has exited: it holds them open."""
 
     root: int
     namespaces: tuple[Namespace, ...]
@@ -53,10 +54,11 @@ class Entrance:
 
 
 def entrance(root: int) -> Entrance:
-    """How to get at the tree of `root`.
+    """Open and check the namespaces of the tree of `root`.
 
-    :raises PreflightRefusedError: its namespaces are somebody else's, whatever preflight saw or was told.
-    :raises ProcessGoneError: it has ended.
+    :raises PreflightRefusedError: its namespaces belong to somebody else. This holds regardless of
+        preflight's results or options.
+    :raises ProcessGoneError: it has exited.
     """
     try:
         pids, network, mounts = Namespace(root, "pid"), Namespace(root, "net"), MountNamespace(root)

@@ -1,4 +1,4 @@
-"""Findings: facts about a job or a machine that a user should know of, with evidence and fix."""
+"""Findings: facts about a job or a machine that a user should know about, with evidence and fix."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from enum import IntEnum
 from typing import Any
 
 _TOLD = 3
-"""Pieces of evidence that are told of findings that say the same; 512 ranks have as many descriptors."""
+"""The most evidence shown for identical findings; 512 ranks would list 512 descriptors."""
 
 
 class Severity(IntEnum):
@@ -16,7 +16,7 @@ class Severity(IntEnum):
 
     OK = 0
     WARNING = 1
-    """It works, at a cost that is named."""
+    """It works, at the stated cost."""
     REFUSAL = 2
     """A take would fail: it is refused before anything is stopped."""
 
@@ -38,7 +38,7 @@ class Finding:
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> Finding:
-        """What :meth:`to_json` wrote, on another node."""
+        """Parse what :meth:`to_json` wrote on another node."""
         return cls(**{**document, "severity": Severity[document["severity"].upper()]})
 
     def __str__(self) -> str:
@@ -51,7 +51,7 @@ def refusals(findings: Iterable[Finding]) -> list[Finding]:
 
 
 def together(findings: Iterable[Finding]) -> list[Finding]:
-    """For a person: findings that differ in their evidence alone are told as one."""
+    """For display, merge findings that differ only in their evidence."""
     alike: dict[Finding, list[str]] = {}
     for finding in findings:
         alike.setdefault(replace(finding, evidence=""), []).append(finding.evidence)

@@ -1,4 +1,4 @@
-"""Bringing back the GPU side of a tree whose take has died together with its cw-gpu."""
+"""Restoring a tree's GPU state after both its take and its cw-gpu died."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ _DRIVERS_THREAD = re.compile("cuda[0-9a-f]{11}")
 
 
 class GpuHeldError(CwError):
-    """Somebody holds the processes: cw-gpu, which brings their GPU memory back as soon as they may go on, or
-    a debugger.
+    """The processes are held by a debugger, or by cw-gpu, which restores their GPU memory as soon as they can
+    run.
 
     Fix: `kill -CONT` those that are stopped, and wait.
     """
@@ -35,7 +35,7 @@ class GpuHeldError(CwError):
 
 
 def cuda_processes(tree: Tree) -> list[int]:
-    """Those in which a CUDA driver works, also while they have no GPU open."""
+    """The processes with an active CUDA driver, even if they have no GPU open right now."""
     found = []
     for member in tree.living:
         with suppress(procfs.ProcessGoneError):
@@ -46,11 +46,11 @@ def cuda_processes(tree: Tree) -> list[int]:
 
 
 def bring_back(tree: Tree) -> list[int]:
-    """Let the CUDA processes of a tree go on with their GPU memory, from whatever state; returns their pids.
+    """Resume a tree's CUDA processes with their GPU memory, from any state. Returns their pids.
 
-    :raises TreeBusyError, GpuHeldError: somebody else does it.
+    :raises TreeBusyError, GpuHeldError: somebody else is already doing so.
     :raises GpuMemoryGoneError: others use their GPU memory.
-    :raises GpuLostError: one could not be brought back.
+    :raises GpuLostError: one could not be restored.
     """
     with entry_lock():
         refuse_overlap(tree)
@@ -74,11 +74,12 @@ def _back(pids: Sequence[int]) -> None:
     # What was on the GPUs is in the processes' memory.
     limit = gpu_copy(sum(int(procfs.status(pid)["VmRSS"].split()[0]) << 10 for pid in pids))
     words = ["back", "--limit", str(round(limit.total_seconds() * 1000)), *map(str, pids)]
-    # No Ctrl-C may end a call of the driver: hence a session of its own, and not `run`, which would kill it.
+    # Ctrl-C must not interrupt a driver call. So use a separate session, and avoid `run`, which would kill
+    # it.
     process = subprocess.Popen([program("cw-gpu"), *words], stdout=subprocess.PIPE, start_new_session=True)
     output, _ = process.communicate()
     if not output:
-        raise GpuLostError(evidence=[f"cw-gpu ended with status {process.returncode}"])
+        raise GpuLostError(evidence=[f"cw-gpu exited with status {process.returncode}"])
     answer = json.loads(output.splitlines()[-1])
     if not answer["ok"]:
         raise GpuLostError(evidence=[answer["why"], *map(describe, answer["processes"])])

@@ -1,8 +1,8 @@
-"""Restoring one tree whose processes used GPUs: as any tree, then GPU memory goes back to the GPUs.
+"""Restoring one tree whose processes used GPUs: a normal restore, then GPU memory goes back to the GPUs.
 
-The threads are held from before the SIGCONT until :meth:`GpuNodeRestore.release`, which comes when all trees
-have their memory back: ranks that ran while another can't would be half a job. The GPUs may be others of the
-same model.
+The threads are held from before the SIGCONT until :meth:`GpuNodeRestore.release`, which is called once all
+trees have their memory back: ranks that ran while another can't would be half a job. The GPUs may be
+different ones of the same model.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _THREADS = timedelta(seconds=10)
 
 
 class GpuNotRestoredError(CwError):
-    """The job's GPU memory could not be brought to the GPUs; the half-made tree was removed.
+    """The job's GPU memory could not be restored to the GPUs; the half-made tree was removed.
 
     Fix: see the driver's answers; docs/gpu.md says what it needs.
     """
@@ -45,21 +45,21 @@ class GpuNotRestoredError(CwError):
 
 
 class GpusDifferError(RestoreRefusedError):
-    """The job can't go on with the GPUs of this machine; nothing was started.
+    """The job can't run on the GPUs of this machine; nothing was started.
 
-    Fix: restore where as many GPUs of the same model are, with enough free memory.
+    Fix: restore on a machine with as many GPUs of the same model and enough free memory.
     """
 
 
 class GpuDriverTooOldError(RestoreRefusedError):
-    """The driver of this machine can't bring the job's memory back to {gpus}; nothing was started.
+    """The driver of this machine can't restore the job's memory to {gpus}; nothing was started.
 
     Fix: {fix}.
     """
 
 
 def refuse_old_driver(*, other_gpus: bool) -> None:
-    """:raises GpuDriverTooOldError: it can't do it."""
+    """:raises GpuDriverTooOldError: the driver lacks the needed feature."""
     needs = Needs.OTHER_GPUS if other_gpus else Needs.CHECKPOINTS
     why, fix = CudaBackend.lacking(needs)
     if why:
@@ -67,10 +67,10 @@ def refuse_old_driver(*, other_gpus: bool) -> None:
 
 
 def pairs(before: Sequence[Mapping[str, Any]], now: Sequence[Gpu]) -> dict[str, str]:
-    """Which GPU takes the place of which, by UUID; empty when they are the same. The driver wants a pair for
-    every GPU of the machine, whatever CUDA_VISIBLE_DEVICES says.
+    """Which GPU replaces which, by UUID; empty when they are the same. The driver wants a pair forevery GPU
+    of the machine, whatever CUDA_VISIBLE_DEVICES says.
 
-    :param before: `uuid`, `name` and `total` bytes of those at the take.
+    :param before: `uuid`, `name` and `total` bytes of the GPUs at the take.
     :raises GpusDifferError: there is no such mapping.
     """
     if {gpu["uuid"] for gpu in before} == {gpu.uuid for gpu in now}:
@@ -100,7 +100,7 @@ class GpuNodeRestore(NodeRestore):
         self, policy: FilePolicy, redirect_to: Path | None = None
     ) -> tuple[list[Finding], list[Decision]]:
         gpu = self._metadata["gpu"]
-        # What needs the most memory goes where the most is free.
+        # The largest need goes to the GPU with the most free memory.
         now = sorted(CudaBackend.inventory(), key=lambda one: -one.free)
         before = sorted(gpu["gpus"], key=lambda one: -gpu["bytes"].get(one["uuid"], 0))
         self._pairs = pairs(before, now)
@@ -111,7 +111,7 @@ class GpuNodeRestore(NodeRestore):
         findings, decisions = super().plan(policy, redirect_to)
         if self._pairs:
             told = ", ".join(f"{old} -> {new}" for old, new in self._pairs.items())
-            findings.append(Finding("gpus", Severity.WARNING, "other GPUs take the place of the job's", told))
+            findings.append(Finding("gpus", Severity.WARNING, "other GPUs replace the job's", told))
         return findings, decisions
 
     def _let_go(self, restored: tree.Tree) -> None:
@@ -132,7 +132,7 @@ class GpuNodeRestore(NodeRestore):
             raise GpuNotRestoredError(evidence=error.evidence) from error
 
     def release(self) -> None:
-        """:raises GpuNotRestoredError: and some threads may have run."""
+        """:raises GpuNotRestoredError: the release failed; some threads may have run."""
         try:
             self._gpu.unlock(UNLOCK)
         except (GpuLostError, GpuWaitsError) as error:
@@ -141,16 +141,16 @@ class GpuNodeRestore(NodeRestore):
         gpu.end()
 
     def abort(self) -> None:
-        self._gpu.end(done=False)  # before the others: what is held can't end
+        self._gpu.end(done=False)  # first: a held process can't exit
         self._gpu = NoGpu()
         super().abort()
 
 
 def _host_thread(pid: int, thread: int) -> int:
-    """A thread that numbers itself so, as we see it."""
+    """Translate a thread id from the process's pid namespace to ours."""
     return next(int(tid) for tid in os.listdir(f"/proc/{pid}/task") if procfs.ns_pid(int(tid)) == thread)
 
 
 def restorer(metadata: Mapping[str, Any]) -> type[NodeRestore]:
-    """What restores such a tree."""
+    """Choose the restorer for this tree."""
     return GpuNodeRestore if "gpu" in metadata else NodeRestore

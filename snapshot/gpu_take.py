@@ -1,14 +1,14 @@
 """Taking one tree whose processes use GPUs.
 
-GPU memory is brought into host memory before the usual take, and back after it:
+GPU memory moves to host memory before the usual take, and back after it:
 
     open      claim the tree -> lock ALL -> checkpoint ALL -> what any take does; now the tree has no GPU
     stop      SIGSTOP; the threads that were held go into it
     go        held again -> SIGCONT -> restore ALL -> unlock ALL
 
 Everything between is the take of a tree without GPUs, and such trees never come here. On several nodes
-`prepare`, `lock` and `hold` are called before `open`, and `restore` and `release` in the place of `go`, each
-when all nodes have done the one before.
+`prepare`, `lock` and `hold` are called before `open`, and `restore` and `release` instead of `go`, each once
+all nodes have finished the previous step.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ from cw_snapshot.snapshot.work_folder import entry_lock
 
 PREPARE = timedelta(seconds=60)
 LOCK = timedelta(seconds=30)
-"""For work that is queued on the GPUs to be done."""
+"""Time limit for queued GPU work to finish."""
 _THREADS = timedelta(seconds=10)
 
 
 @dataclass(slots=True)
 class GpuPauseTimes(PauseTimes):
-    """Seconds since the GPUs were to be locked: the pause of such a job begins there, and ends when its GPU
-    memory is back."""
+    """Seconds since the GPU lock was requested. A GPU job's pause starts there and ends when its GPU memory
+    is back."""
 
     locked: float = 0.0
     held: float = 0.0
@@ -65,9 +65,9 @@ class GpuNodeTake(NodeTake):
     """A :class:`NodeTake` of a tree that may use GPUs."""
 
     _gpu: GpuBackend = NoGpu()
-    """Holds the processes that use GPUs, until all is back."""
+    """Holds the processes that use GPUs, until everything is restored."""
     _lost: CwError | None = None
-    """The GPU side is lost; told at the end, for the snapshot may still become durable."""
+    """The GPU state is lost. We report it at the end, because the snapshot may still become durable."""
     _ended = False
     _prepared = False
     _restored = False
@@ -76,7 +76,7 @@ class GpuNodeTake(NodeTake):
     _gpus: Sequence[Gpu] = ()
     _to_restore: Sequence[Mapping[str, int]] = ()
     _wanted: Mapping[str, int] = {}
-    """Bytes by UUID that the processes have given back."""
+    """Bytes by UUID that the processes have freed."""
 
     def preflight(self, job: JobFacts) -> list[Finding]:
         with entry_lock():
@@ -92,13 +92,13 @@ class GpuNodeTake(NodeTake):
         return sorted(found, key=lambda finding: -finding.severity)
 
     def prepare(self) -> None:
-        """Find the processes that use GPUs; they run on.
+        """Find the processes that use GPUs; they keep running.
 
         :raises TreeBusyError: another take may hold them.
         """
         _, guard = self.claim()
         facts = preflight.gather(self.tree)
-        for backend in (AmdBackend, CudaBackend):  # who refuses comes first
+        for backend in (AmdBackend, CudaBackend):  # backends that refuse come first
             if users := backend.find(facts):
                 guard.gpus(held=True)
                 self._copy = self._copy_limit()  # until the lock there is nothing to bring back
@@ -111,14 +111,14 @@ class GpuNodeTake(NodeTake):
         return gpu_copy(sum(gpu.used for gpu in self._gpus), self._limits.gpu_seconds_per_byte)
 
     def lock(self) -> None:
-        """Queued GPU work gets done, and no more begins."""
+        """Finish queued GPU work and block new work."""
         self._begun = time.monotonic()
         self._gpu.lock(LOCK)
         self._locked = time.monotonic()
 
     def hold(self) -> None:
-        """Bring GPU memory into host memory."""
-        # Not before the lock: until then the job may take more.
+        """Move GPU memory into host memory."""
+        # Not before the lock: until then the job may allocate more.
         self._gpus = self._gpu.inventory()
         self._copy = self._copy_limit()
         self._gpu.checkpoint(self._copy)
@@ -149,8 +149,8 @@ class GpuNodeTake(NodeTake):
         self.release()
 
     def restore(self) -> None:
-        """Let the job go, and bring GPU memory back; threads are held, and calls wait."""
-        # Without it a thread may crash before the GPU memory is back, but the job must go on.
+        """Resume the job and restore its GPU memory. Threads stay held and calls stay blocked."""
+        # Without it a thread may crash before the GPU memory is back, but the job must resume.
         with suppress(GpuStepFailedError):
             self._gpu.close(_THREADS)
             self._go_on = frozenset(map(int, self._gpu.pids))
@@ -158,15 +158,15 @@ class GpuNodeTake(NodeTake):
         self._restore_memory()
 
     def _restore_memory(self) -> None:
-        """Once; what goes wrong is told by :meth:`end`."""
+        """Try once; :meth:`end` reports any failure."""
         if self._restored or self._lost is not None:
             return
         try:
-            # It may be free all the same, and without it the job is lost.
+            # The memory may be free anyway, and without it the job is lost.
             with suppress(NoInventoryError):
                 gpu_inventory.wait_for(self._wanted, self._copy, self._gpu.inventory)
             self._restored = True
-            with suppress(GpuStepFailedError):  # tried again with the unlock, which tells
+            with suppress(GpuStepFailedError):  # the unlock retries, and reports a failure
                 self._gpu.restore(self._copy)
         except GpuMemoryGoneError as error:
             self._lost = error
@@ -206,7 +206,7 @@ class GpuNodeTake(NodeTake):
         if isinstance(self._lost, GpuMemoryGoneError):
             with suppress(OSError):
                 gpu_owed.keep(map(int, gpu.pids), self._wanted)
-            # All is in host memory still. Threads that ran without their GPUs would crash.
+            # Everything is still in host memory. Threads that ran without their GPUs would crash.
             with suppress(GpuStepFailedError):
                 gpu.open(_THREADS)
         self._gpu = NoGpu()  # not before: after a signal abort() has to do it
@@ -230,7 +230,7 @@ class GpuNodeTake(NodeTake):
         return found
 
     def end(self) -> None:
-        """Also raises :class:`GpuLostError`, when all else has been done."""
+        """Also raises :class:`GpuLostError`, after all cleanup."""
         self._bring_back()  # first: until then no other take may begin
         super().end()
         self._ended = True
@@ -239,5 +239,5 @@ class GpuNodeTake(NodeTake):
             raise lost
 
     def abort(self) -> None:
-        if not self._ended:  # the loss that end() told is no reason to undo what is done
+        if not self._ended:  # a loss reported by end() is no reason to undo finished work
             super().abort()

@@ -1,8 +1,8 @@
-"""The guard of a take or restore: a small program that lets the job go on when we have died.
+"""The guard of a take or restore: a small program that resumes the job if we die.
 
-It is told what is going on by the file `guard` in the work folder, which only grows
-(docs/internals/guard.md), and watches the other end of a pipe. The same program puts a job right at
-once when criu has died (:func:`put_right`), or when everybody has (`doctor --fix`).
+It follows the operation through the append-only file `guard` in the work folder (docs/internals/guard.md),
+and watches the other end of a pipe. The same program repairs a job immediately when criu has died
+(:func:`put_right`), or when all our processes have (`doctor --fix`).
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ from cw_snapshot.snapshot.work_folder import (
 
 
 class NoGuardError(CwError):
-    """The guard, which would let the job go on if this command died, could not be started: {why}.
+    """The guard, which would resume the job if this command died, could not be started: {why}.
 
-    Fix: `cw-snapshot doctor`; the job was not touched.
+    Fix: run `cw-snapshot doctor`; the job was not touched.
     """
 
     exit_code = ExitCode.REFUSED
 
 
 class JobHarmedError(CwError):
-    """The job may have been harmed: not all could be put right.
+    """The job may have been harmed: the repair was incomplete.
 
     Fix: watch it; if it fails, restore it from its last snapshot.
     """
@@ -53,25 +53,25 @@ class JobHarmedError(CwError):
 
 
 class RepairKilledError(JobHarmedError):
-    """The program that puts right what a dead take or restore has left was itself killed ({how}).
+    """The program that cleans up after a dead take or restore was itself killed ({how}).
 
-    Fix: `cw-snapshot doctor --fix` does the rest; until then the job may stand still.
+    Fix: `cw-snapshot doctor --fix` finishes the repair; until then the job may stay stopped.
     """
 
 
 class GuardActedError(CwError):
-    """This command was stopped, or hung, in the job's pause for longer than --max-pause allows. Its guard has
-    let the job go on; no snapshot was made.
+    """This command was stopped, or hung, in the job's pause for longer than --max-pause allows. Its guard
+    resumed the job; no snapshot was made.
 
     Fix: take again, and don't suspend the command (Ctrl-Z, a debugger) before the job runs. If nobody did,
-    see whether a disk or this machine hung.
+    check whether a disk or this machine hung.
     """
 
     exit_code = ExitCode.ABORTED
 
 
 _SIGN_OF_LIFE = 0.25
-"""Seconds; the guard waits for four times as long."""
+"""Heartbeat interval in seconds; the guard waits four times as long."""
 
 
 class Guard:
@@ -79,8 +79,8 @@ class Guard:
 
     :param kind: `take` or `restore`.
     :param us: pid of the process that does the work.
-    :param give_up: how long criu may take to give up before the guard kills it.
-    :param log: file in which the guard tells what it has done.
+    :param give_up: how long criu may take to abort before the guard kills it.
+    :param log: file in which the guard logs its actions.
     """
 
     def __init__(self, work: WorkFolder, kind: str, us: int, *, give_up: timedelta, log: Path) -> None:
@@ -123,7 +123,7 @@ class Guard:
     def root(self, pid: int, space: int = 0) -> None:
         """Name the root of the tree; in a restore its cw-init.
 
-        :param space: inode of its pid namespace, by which its shadows are known when it has ended.
+        :param space: inode of its pid namespace, which identifies its shadows after it has exited.
         """
         self._file.write(f"space {space}\n")
         self._write_process("root", pid)
@@ -140,20 +140,20 @@ class Guard:
         self._changed()
 
     def stopped_before(self, pid: int) -> None:
-        """A task that somebody else has stopped and that must stay so."""
+        """Record a task that somebody else stopped and that must stay stopped."""
         self._file.write(f"stopped {pid}\n")
 
     def speaks_by(self, *sockets: int) -> None:
-        """Name the sockets at which criu waits for us: the guard ends them when it takes the job from us."""
+        """Name the sockets on which criu waits for us. The guard shuts them down when it takes over."""
         for fd in sockets:
             self._file.write(f"socket {fd} {os.fstat(fd).st_ino}\n")
 
     def deadlines(self, pause: timedelta, undone: timedelta) -> None:
-        """A pause begins.
+        """Set the deadlines for a pause that starts now.
 
-        :param pause: how long it may last. From then on the guard takes the job from us when we are stopped
-            or show no sign of life.
-        :param undone: when the job must run again however busy we are; after it the guard ends us.
+        :param pause: how long it may last. After that, the guard takes over if we are stopped or send no
+            heartbeat.
+        :param undone: when the job must run again however busy we are; after it the guard kills us.
         """
         now = time.monotonic()
         times = {"pause": now + pause.total_seconds(), "deadline": now + undone.total_seconds()}
@@ -162,9 +162,9 @@ class Guard:
 
     @contextmanager
     def undoing(self) -> Iterator[None]:
-        """Within it we undo what was done to the job, which may take long, and show that we do.
+        """Send heartbeats while we undo our changes to the job, which may take long.
 
-        :raises GuardActedError: the guard has done it, while we were stopped or hung.
+        :raises GuardActedError: the guard undid them while we were stopped or hung.
         """
         done = threading.Event()
 
@@ -186,8 +186,8 @@ class Guard:
         self.refuse_if_acted()
 
     def acted(self) -> bool:
-        """Whether the guard has taken the job from us, as we were stopped or hung. Returns when it is done
-        with it; the job is not ours any more. Cheap while it has not: it is asked in the pause."""
+        """Whether the guard took over the job because we were stopped or hung. If so, this waits until it has
+        finished, and the job is no longer ours. Otherwise it is cheap enough for the pause."""
         if self._process is None or self._acted:
             return self._acted
         told = self._process.stdout
@@ -195,7 +195,7 @@ class Guard:
         if not told.closed:
             poll = select.poll()
             poll.register(told, select.POLLIN)
-            # The end of a guard that was killed can be read as well; it has no content.
+            # A killed guard's end is readable too, but empty.
             self._acted = bool(poll.poll(0)) and bool(os.read(told.fileno(), 64))
         if self._acted:
             self._process.wait()
@@ -212,12 +212,12 @@ class Guard:
             raise GuardActedError()
 
     def went(self) -> None:
-        """The job runs: there is nothing more to do for it."""
+        """Record that the job runs again, so the guard has nothing left to do for it."""
         self._file.write("went\n")
         self._changed()
 
     def gpus(self, *, held: bool) -> None:
-        """The job's GPUs are held by this take, also after `went`; the guard has nothing to do with them."""
+        """Record that this take holds the job's GPUs, even after `went`. The guard does not handle them."""
         self._file.write("gpus held\n" if held else "gpus back\n")
 
     @property
@@ -240,20 +240,20 @@ class Guard:
 
 
 class TreeBusyError(CwError):
-    """Another take is at work on this tree, or on a part of it: {folder}.
+    """Another take is working on this tree, or on a part of it: {folder}.
 
-    Fix: wait for it, then take again. Two would stop and change the same tasks.
+    Fix: wait for it, then take again. Two takes would stop and change the same tasks.
     """
 
     exit_code = ExitCode.REFUSED
 
 
 def refuse_overlap(tree: Tree) -> None:
-    """Raise :class:`TreeBusyError` when a take of this tree, a part of it, or one that holds it is still in
-    its pause or holds its GPUs, whatever its job is called and wherever its state is kept. Call it under
-    :func:`entry_lock`."""
+    """Raise :class:`TreeBusyError` when a take of this tree, a part of it, or a tree that contains it is
+    still in its pause or holds its GPUs, whatever its job is called and wherever its state is kept. Call it
+    under :func:`entry_lock`."""
     related = {m.pid for m in tree.members} | set(procfs.ancestors(tree.root.pid))
-    for folder in work_folders():  # also of one that has died: somebody will put the tree right
+    for folder in work_folders():  # even a dead take: somebody will repair the tree
         told = told_guard(folder)
         over = "went" in told and ("gpus held" not in told or "gpus back" in told)
         if not over and not related.isdisjoint(roots_of(folder)):
@@ -261,17 +261,17 @@ def refuse_overlap(tree: Tree) -> None:
 
 
 def roots_of(folder: Path) -> list[int]:
-    """Pids of the roots of the trees that an operation works on, by its work folder; none of another
-    container's."""
+    """The root pids of an operation's trees, from its work folder; none if it belongs to another
+    container."""
     if is_foreign(folder):
         return []
     return [int(line.split()[1]) for line in told_guard(folder) if line.startswith("root ")]
 
 
 def claim(tree: Tree, name: str, give_up: timedelta, log: Path) -> tuple[WorkFolder, Guard]:
-    """Make a take known, and start its guard.
+    """Register a take and start its guard.
 
-    :raises TreeBusyError: another one is at work on the tree.
+    :raises TreeBusyError: another take is working on the tree.
     """
     with entry_lock():
         refuse_overlap(tree)
@@ -279,7 +279,7 @@ def claim(tree: Tree, name: str, give_up: timedelta, log: Path) -> tuple[WorkFol
         try:
             guard = Guard(work, "take", os.getpid(), give_up=give_up, log=log)
             guard.root(tree.root.pid, procfs.namespace(tree.root.pid, "pid"))
-        except BaseException:  # the root may have ended
+        except BaseException:  # the root may have exited
             work.remove()
             if guard is not None:
                 guard.close()
@@ -288,7 +288,7 @@ def claim(tree: Tree, name: str, give_up: timedelta, log: Path) -> tuple[WorkFol
 
 
 def recover(folder: Path) -> None:
-    """Put right and remove what a dead take or restore has left, if its guard has died too.
+    """Repair and remove what a dead take or restore has left, if its guard has died too.
 
     :param folder: its work folder; nothing is done while somebody uses it.
     :raises JobHarmedError: when the job may have been harmed.
@@ -308,9 +308,9 @@ def recover(folder: Path) -> None:
 
 
 def put_right(folder: Path) -> list[str]:
-    """Repair what a dead criu, or a dead take or restore, has left of a job, and let it go on.
+    """Repair and resume a job after criu, a take or a restore has died.
 
-    :param folder: the work folder. Its criu must be gone or about to give up.
+    :param folder: the work folder. Its criu must be gone or about to abort.
     :returns: what was done.
     :raises JobHarmedError: when the job may have been harmed.
     :raises RepairKilledError: the repair itself has died.

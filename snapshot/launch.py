@@ -43,7 +43,7 @@ class CommandNotExecutedError(CwError):
 class UnknownUserError(CwError):
     """There is no user {name!r}.
 
-    Fix: give `--user` a name or a number of /etc/passwd.
+    Fix: give `--user` a name or a uid from /etc/passwd.
     """
 
     exit_code = ExitCode.USAGE
@@ -134,8 +134,8 @@ def launch_job(
     :param folder: its working directory.
     :param log: file of its stdout and stderr, opened for appending.
     :param status: file that cw-init writes when the job has ended.
-    :param stdin: the file that is our own stdin: the job opens it, too. None: it reads nothing.
-    :param until: pid of a process with whose end the job is killed.
+    :param stdin: the file that is our own stdin: the job opens it, too. With None the job has no input.
+    :param until: the job is killed when the process with this pid exits.
     """
     options = [*_outputs(command[0], status, log), *_until(until)]
     if user is not None:
@@ -189,7 +189,7 @@ def _until(pid: int | None) -> list[str]:
 
 
 def end_tree(launched: Launched) -> None:
-    """Kill a tree at once: the end of its cw-init ends all of it."""
+    """Kill a tree immediately by killing its cw-init."""
     with suppress(ProcessLookupError):
         os.kill(launched.init, signal.SIGKILL)
 
@@ -197,7 +197,7 @@ def end_tree(launched: Launched) -> None:
 def host_pid(init: int, ns_pid: int) -> int:
     """The pid that we see for the child of a cw-init which has `ns_pid` inside."""
     for pid in procfs.children(init):
-        with suppress(procfs.ProcessGoneError):  # others may end: criu does when it has restored
+        with suppress(procfs.ProcessGoneError):  # others may exit, as criu does after the restore
             if procfs.ns_pid(pid) == ns_pid:
                 return pid
     raise procfs.ProcessGoneError(pid=ns_pid)

@@ -1,4 +1,4 @@
-"""When criu's images are put right that say something wrong, or what no restore can use.
+"""When we repair criu images that are wrong or that no restore could use.
 
 Each kind of fault has a module of its own; this one says when they act.
 """
@@ -20,7 +20,7 @@ _OF_OLDER_SNAPSHOTS: tuple[Callable[[Path], object], ...] = (timer_images.mend,)
 
 
 def prepare(folder: Path, members: Sequence[Member]) -> None:
-    """Before the pause: look up what criu or a mend will need in it."""
+    """Before the pause: look up what criu or a repair will need during it."""
     linked_files.prepare(folder, members)
     watches.prepare(folder, members)
 
@@ -29,8 +29,8 @@ def while_stopped(folder: Path, root: Path) -> list[Finding]:
     """Within the pause: only what can't be known any more once the job runs.
 
     :param folder: criu's images.
-    :param root: the job's file system root as we reach it.
-    :returns: what the user should know of.
+    :param root: our path to the job's file system root.
+    :returns: what the user should know about.
     """
     return [finding for mend in _WHILE_STOPPED for finding in mend(folder, root)]
 
@@ -51,6 +51,6 @@ def before_restore(folder: Path) -> list[str]:
 
 
 def before_export(folder: Path) -> None:
-    """What older versions have stored wrongly; images that are right stay as they are."""
+    """Repair what older versions stored incorrectly. Correct images are left unchanged."""
     for mend in _OF_OLDER_SNAPSHOTS:
         mend(folder)

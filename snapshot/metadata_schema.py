@@ -1,7 +1,7 @@
-"""Whether what a snapshot says about its tree has the form that `describe.metadata` gives it.
+"""Validating a tree's metadata against the form that `describe.metadata` writes.
 
-Whoever can write to a repository without encryption can write anything there. It is looked at once, where the
-manifest is read, so that nobody later has to doubt a name, a type or a sign.
+Anyone who can write to an unencrypted repository can put anything there. We validate once, when the manifest
+is read, so later code can rely on names, types and signs.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def _integer(found: object) -> bool:
 
 
 def _time(found: object) -> bool:
-    """In nanoseconds. A tmpfs keeps every 64-bit number of seconds, also of those before 1970."""
+    """In nanoseconds. A tmpfs keeps every 64-bit number of seconds, even before 1970."""
     return type(found) is int and abs(found) <= (_LARGEST + 1) * _NANOSECONDS
 
 
@@ -43,7 +43,7 @@ def _text(found: object) -> bool:
 
 
 def _path(found: object) -> bool:
-    """Such a place is made where it is missing: nothing may lead out of the folder that it names."""
+    """A missing place gets created, so its path must not escape the folder that it names."""
     return isinstance(found, str) and _text(found) and found[:1] == "/" and os.path.normpath(found) == found
 
 
@@ -57,8 +57,8 @@ def _version(found: object) -> bool:
 
 Leaf = Callable[[object], bool]
 Shape = Leaf | list["Shape"] | dict[str, "Shape"]
-"""What a value is: by a test, a list of such values, or an object with these names. A name that ends with `?`
-may be missing, and `*` stands for any."""
+"""The shape of a value: a predicate, a list of such values, or an object with these names. A name that ends
+with `?` may be missing, and `*` stands for any."""
 
 _LEAVES: dict[str, Leaf] = {"int": _integer, "str": _text, "bool": _flag}
 _FILE: dict[str, Shape] = {

@@ -1,4 +1,4 @@
-"""Where the C parts lie."""
+"""Locating the C parts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How long the phases of a take and a restore may last, and how long those of the pause did."""
+"""Time limits for the phases of a take and a restore, and the measured times of the pause."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 UNLOCK = timedelta(seconds=30)
-"""For calls to the GPUs to go on when their memory is back."""
+"""Time limit for GPU calls to resume once their memory is back."""
 
 
 def gpu_copy(nbytes: int, seconds_per_byte: float = 0.0) -> timedelta:
-    """How long so much GPU memory may take one way: twice as long as the slowest that users report, 1.1 GB/s,
-    or than was measured.
+    """Time limit for copying this much GPU memory one way: twice the time at the slowest rate that users
+    report (1.1 GB/s), or at the measured rate.
 
     :param seconds_per_byte: measured, to the host and back.
     """
@@ -25,18 +25,18 @@ class Limits:
 
     open: timedelta
     stop: timedelta
-    """One try."""
+    """Per attempt."""
     stop_tries: int
     skeleton: timedelta
     shadow: timedelta
     hold: timedelta
     """Longest time for which tasks are held when their pages must be read directly."""
     give_up: timedelta
-    """How long criu may take to give up cleanly before it is killed."""
+    """How long criu may take to abort cleanly before it is killed."""
     pause: timedelta | None
-    """From the first SIGSTOP; after it the take is given up. None: the job does not go on anyway."""
+    """Counted from the first SIGSTOP; the take aborts after it. None if the job won't resume anyway."""
     gpu_seconds_per_byte: float = 0.0
-    """That GPU memory took to the host and back in earlier takes."""
+    """The round-trip time of GPU memory to the host, measured in earlier takes."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""What a snapshot assumes of the machine: kernel, processor, criu, container, privileges."""
+"""What a snapshot assumes of the machine: kernel, CPU, criu, container, privileges."""
 
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ _INSTRUCTION_PREFIXES = (
     "xop",
     "xsave",
 )
-"""Flags of /proc/cpuinfo that a program may have chosen its code by (arch/x86 cpufeatures.h); the
-others describe the kernel, bugs and virtualisation."""
+"""Flags of /proc/cpuinfo that a program may use to select code paths (arch/x86 cpufeatures.h); the others
+describe the kernel, bugs and virtualisation."""
 
 
 @cache
@@ -130,7 +130,7 @@ def differences(then: Mapping[str, Any], criu: Criu) -> list[Finding]:
     """Why a snapshot made on another machine can't, or may not, run here."""
     found = [*_about_container(then), *_about_clocks()]
     if then["machine"] != platform.machine():
-        what = f"the snapshot is of a {then['machine']} machine, this is {platform.machine()}"
+        what = f"the snapshot is from a {then['machine']} machine, this is {platform.machine()}"
         found.append(Finding("machine", Severity.REFUSAL, what))
     missing = sorted(set(then["instructions"]) - cpu_instructions())
     if missing:
@@ -144,8 +144,8 @@ def differences(then: Mapping[str, Any], criu: Criu) -> list[Finding]:
             )
         )
     made_by = tuple(int(part) for part in then["criu"].split("."))
-    # criu reads the images of older releases, and not those of newer ones, of which it does not say
-    # so: 4.1 finds no page in the pagemaps of 4.2 (images/pagemap.proto, nr_pages) and forgets guards.
+    # criu reads the images of older releases, but silently misreads those of newer ones: 4.1 finds no page in
+    # the pagemaps of 4.2 (images/pagemap.proto, nr_pages) and forgets guards.
     if made_by[:2] > criu.version[:2]:
         found.append(
             Finding(

@@ -1,8 +1,8 @@
 """What a snapshot asks for beyond the rights of its job's owner: other uids, capabilities, setuid files.
 
-These checks make the owner that `restore --plan` shows mean something. They are no sandbox: criu parses the
-images as root, and opens every file that they name (docs/security.md). Root may become any user, so a job of
-root's needs no consent for other uids.
+These checks make the owner that `restore --plan` shows mean something. They are not a sandbox: criu parses
+the images as root, and opens every file that they name (docs/security.md). Root may become any user, so a
+root-owned job needs no consent for other uids.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class NotTrustedError(CwError):
 def owner_of(metadata: Mapping[str, Any], user: str | None) -> int:
     """The uid of a job's recorded owner.
 
-    :param user: as whom `run` started it, empty for root; None for a tree of `take --pid`.
+    :param user: the user that `run` started it as, empty for root; None for a tree from `take --pid`.
     """
     if user is not None:
         with suppress(KeyError, ValueError, TypeError):
@@ -44,7 +44,7 @@ def owner_of(metadata: Mapping[str, Any], user: str | None) -> int:
 
 
 def uids_of(metadata: Mapping[str, Any]) -> list[int]:
-    """Of a tree's tasks. Older snapshots name only the real uids of processes."""
+    """The uids of a tree's tasks. Older snapshots name only the real uids of processes."""
     return sorted({*metadata.get("uids", ()), *(p["uid"] for p in metadata["processes"] if "uid" in p)})
 
 
@@ -81,7 +81,7 @@ def of_files(made: Iterable[FileRecord], owner: int) -> list[str]:
 
 
 def of_plan(metadata: Mapping[str, Any], made: Iterable[FileRecord], owner: int) -> list[str]:
-    """A line for everything in the metadata that needs consent.
+    """A line foreverything in the metadata that needs consent.
 
     :param made: the regular files that the restore would create.
     """
@@ -89,7 +89,7 @@ def of_plan(metadata: Mapping[str, Any], made: Iterable[FileRecord], owner: int)
 
 
 def of_images(folder: Path, owner: int) -> list[str]:
-    """The same of criu's images: they decide, whatever the metadata says."""
+    """The same check on criu's images, which are authoritative whatever the metadata says."""
     lines = []
     for creds in _credentials(folder) if owner else ():
         permitted = sum(word << 32 * index for index, word in enumerate(creds.cap_prm))
@@ -105,6 +105,6 @@ def of_images(folder: Path, owner: int) -> list[str]:
 
 def findings(folder: Path, carried: Sequence[FileRecord], owner: int) -> list[Finding]:
     """For a take: what its restore will need consent for."""
-    what = "the job has more rights than its owner, or files of others: a restore may need consent"
+    what = "the job has more rights than its owner, or other users' files: a restore may need consent"
     lines = [*of_images(folder, owner), *of_files(carried, owner)]
     return [Finding("needs-trust", Severity.WARNING, what, line, "use `restore --trust`") for line in lines]

@@ -1,16 +1,16 @@
 """Restoring one tree: from images in memory to running tasks.
 
     plan      refuse with reasons before anything is made
-    prepare   images into a folder, files of the job put right
+    prepare   images into a folder, files of the job repaired
     skeleton  criu rebuilds the tree below a fresh cw-init and waits in post-restore; no connection sends
-    unlock    they may speak: the other ends exist
+    unlock    connections may send: the other ends exist
     sinks     where the pages go, while criu holds every task
-    go        criu lets go, the tasks come back stopped, SIGCONT
-    release   only where GPUs were used: calls to them and threads go on
+    go        criu detaches, the tasks come back stopped, SIGCONT
+    release   only if GPUs were used: calls to them and threads resume
 
-Pages are poured inside criu's post-restore hold and never later: once criu lets go a pending
-SIGCHLD pushes a frame on the stack, the poured stack overwrites it, and the process jumps into
-garbage (research: every run with DataLoader workers crashed).
+Pages are poured inside criu's post-restore hold and never later: once criu detaches, a pending SIGCHLD pushes
+a frame on the stack, the poured stack overwrites it, and the process jumps into garbage (research: every run
+with DataLoader workers crashed).
 """
 
 from __future__ import annotations
@@ -89,11 +89,11 @@ class NodeRestore:
     """One restore of one tree.
 
     :param metadata: what :func:`cw_snapshot.snapshot.describe.metadata` wrote at the take.
-    :param name: of this restore, unique on the node; names its work folder.
-    :param log: takes the place of stdout and stderr that were pipes to the outside.
+    :param name: this restore's name, unique on the node; names its work folder.
+    :param log: replaces stdout and stderr that were pipes to the outside.
     :param status: file that cw-init writes when the job has ended.
-    :param addresses: what the addresses of the earlier allocation are now.
-    :param until: pid of a process with whose end the job is killed.
+    :param addresses: maps the earlier allocation's addresses to new ones.
+    :param until: the job is killed when the process with this pid exits.
     :param user: as in :func:`privileges.owner_of`.
     :param trust: grant whatever uids, capabilities and modes the snapshot asks for.
 
@@ -121,7 +121,7 @@ class NodeRestore:
         self._user = user
         self._trust = trust
         self._pids: dict[int, int] = {}
-        """As we see them, by the pids in the images."""
+        """Maps the pids in the images to pids in our namespace."""
         self._addresses = addresses or AddressMap({})
         self._criu = criu
         self._name = name
@@ -145,7 +145,7 @@ class NodeRestore:
         self.launched: Launched | None = None
         self.notes: list[str] = []
         self.uses_log = False
-        """Whether output goes to `log` that went to a pipe to the outside."""
+        """Whether `log` receives output that used to go to a pipe outside the tree."""
 
     @property
     def _images(self) -> Path:
@@ -169,9 +169,9 @@ class NodeRestore:
     def plan(
         self, policy: FilePolicy, redirect_to: Path | None = None
     ) -> tuple[list[Finding], list[Decision]]:
-        """What would be done, or :class:`RestoreRefusedError` / `FilesDifferError`. Nothing is changed."""
+        """Return the plan, or raise :class:`RestoreRefusedError` / `FilesDifferError`. Nothing is changed."""
         findings = platform_facts.differences(self._metadata["platform"], self._criu)
-        # What the job shared with us at the take it shares again: its network is always ours.
+        # The job shares the same things with us as at the take; its network is always ours.
         sockets = [{**s, "local": self._addresses.source_text(s["local"])} for s in self._metadata["sockets"]]
         findings += listening.findings(sockets)
         if bad := refusals(findings):
@@ -207,12 +207,12 @@ class NodeRestore:
         return made
 
     def prepare(self, pour: PourFile, redirect_to: Path | None, tag: str) -> None:
-        """Put the job's files right and make the images fit them."""
+        """Repair the job's files and adapt the images to them."""
         for sink in self._image_sinks:
             sink.close()
         self._need_trust(privileges.of_images(self._images, self.owner))
         self._ghosts = ghosts.names(self._images)
-        ghosts.remove(self._ghosts)  # of a restore that was killed
+        ghosts.remove(self._ghosts)  # left by a killed restore
         place_restore.make(self._places, self._place_decisions, self.notes)
         edits = apply(self._decisions, pour=pour, redirect_to=redirect_to, tag=tag, notes=self.notes)
         edit_images(self._images, edits)
@@ -270,8 +270,8 @@ class NodeRestore:
         opened.check(self._pids)
 
     def unlock(self) -> None:
-        """Let the connections speak. Called when the other ends exist, and at once, for as long as they are
-        silent the kernel waits longer and longer before it sends again."""
+        """Unlock the connections. Call it as soon as the other ends exist: while they are locked, the
+        kernel's retransmission backoff keeps growing."""
         network_lock.unlock(self._images)
         self._locked = False
 
@@ -306,7 +306,7 @@ class NodeRestore:
         return root
 
     def release(self) -> None:
-        """After :meth:`go` of all trees: let run what waited for the others. Here nothing does."""
+        """After :meth:`go` on all trees, resume anything that waited for the others. A no-op here."""
 
     def _let_go(self, restored: tree.Tree) -> None:
         stopped_before = {m.pid for m in restored.living if m.ns_pid in self._metadata["stopped_before"]}
@@ -321,7 +321,7 @@ class NodeRestore:
             time.sleep(0.0005)
 
     def end(self) -> None:
-        """Remove the work files; the job is not touched. Until then the guard would end it."""
+        """Remove the work files; the job is not touched. Until then the guard would kill it."""
         if self._went and self._guard is not None:
             self._guard.went()
         if self._session is not None:
@@ -335,7 +335,7 @@ class NodeRestore:
             self._guard = None
 
     def abort(self) -> None:
-        """Remove the half-made tree: the end of its cw-init ends all of it."""
+        """Remove the half-made tree by killing its cw-init."""
         self._went = False
         for sink in self._sinks:
             sink.close()

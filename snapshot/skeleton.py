@@ -1,4 +1,4 @@
-"""Small readings and edits of a skeleton: what criu restores literally and should not."""
+"""Small queries and edits of a skeleton, for state that criu should not restore literally."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ _RSEQ_BYTES = 32
 
 
 def used_pids(folder: Path) -> set[int]:
-    """The pids that a restore needs. Among them are those of ended processes whose files in /proc the job has
-    open: criu revives them for a moment (criu/files-reg.c, collect_remap_dead_process)."""
+    """The pids that a restore needs. Among them are those of exited processes whose files in /proc the job
+    has open: criu revives them for a moment (criu/files-reg.c, collect_remap_dead_process)."""
     used = {pid for t in images.tasks(folder) for pid in (t.ns_pid, t.pgid, t.sid, *t.threads)}
     if (path := folder / "remap-fpath.img").exists():
         remaps = images.load(path, "remap_file_path", "remap_file_path_entry")
@@ -59,8 +59,8 @@ def stopped_threads(folder: Path, tree: Tree) -> list[tuple[int, int]]:
 
 
 def forget_death_signal(folder: Path) -> None:
-    """Drop PR_SET_PDEATHSIG of the root: the launcher with which it was to die is not restored,
-    and the end of cw-init ends the whole tree anyway."""
+    """Drop PR_SET_PDEATHSIG of the root: the launcher that it was tied to is not restored, and cw-init's exit
+    kills the whole tree anyway."""
     root = images.tasks(folder)[0]
     path = folder / f"core-{root.ns_pid}.img"
     (core,) = images.load(path, "core", "core_entry")
@@ -70,8 +70,8 @@ def forget_death_signal(folder: Path) -> None:
 
 
 def enter_anew(folder: Path, tids: Collection[int]) -> None:
-    """Bring the images of threads to where the plugin has brought the threads: to the system call
-    that the take interrupted (criu_cow_c/rewind.h; two bytes are `syscall`)."""
+    """Rewind the threads' images, as the plugin rewound the threads, to the system call that the take
+    interrupted (criu_cow_c/rewind.h; two bytes are `syscall`)."""
     for tid in tids:
         path = folder / f"core-{tid}.img"
         (core,) = images.load(path, "core", "core_entry")
@@ -88,16 +88,16 @@ _TASK_ALIVE, _TASK_STOPPED = 1, 3
 
 
 def come_back_stopped(folder: Path) -> None:
-    """Have every task restored in a stop, so that all of them begin together. Somebody's SIGCONT may have
-    set them running between our stop and criu's freeze; they are of one instant all the same."""
+    """Make every task restore stopped, so that all start together. A stray SIGCONT may have resumed them
+    between our stop and criu's freeze; they were still captured at one instant."""
     for task in images.tasks(folder):
         _change_state(folder, task.ns_pid, _TASK_ALIVE, _TASK_STOPPED)
 
 
 def come_back_running(folder: Path, stopped: Collection[int]) -> None:
-    """Have every task restored running, for who restores without sending SIGCONT.
+    """Make every task restore running, for restores that send no SIGCONT.
 
-    :param stopped: pids of those that were stopped before the take, and stay so.
+    :param stopped: pids of those that were stopped before the take and stay stopped.
     """
     for task in images.tasks(folder):
         if task.ns_pid not in stopped:
@@ -113,9 +113,9 @@ def _change_state(folder: Path, pid: int, before: int, after: int) -> None:
 
 
 def list_pages_of_all(folder: Path) -> None:
-    """Give a process of which criu wrote no page an entry of no pages: at its restore criu looks at the
-    first one without asking whether there is one (criu/mem.c, premap_priv_vmas). Such a process has unmapped
-    the kernel's [vdso]."""
+    """Add an empty entry for each process that criu wrote no pages for. On restore, criu reads the first
+    entry without checking that it exists (criu/mem.c, premap_priv_vmas). Such a process has unmapped the
+    kernel's [vdso]."""
     for task in images.tasks(folder):
         path = folder / f"pagemap-{task.ns_pid}.img"
         if path.exists() and images.is_only_head(path):
@@ -157,9 +157,9 @@ def outside_pipes(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
 
 
 def append_to_log(folder: Path, pipes: Collection[str]) -> None:
-    """Give the ends of pipes that become our log O_APPEND: criu sets the flags of its image on
-    whatever descriptor it inherits (criu pipes.c, rst_file_params), and two incarnations, or
-    stdout and stderr, must not write over one another."""
+    """Set O_APPEND on the pipe ends that become our log: criu sets the flags of its image on whatever
+    descriptor it inherits (criu pipes.c, rst_file_params), and two incarnations, or stdout and stderr, must
+    not overwrite one another."""
     path = folder / "files.img"
     entries = images.load(path, "fdinfo", "file_entry")
     for entry in entries:

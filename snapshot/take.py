@@ -1,11 +1,11 @@
-"""Taking one tree: from the open criu session to shadows whose pages can be read at leisure.
+"""Taking one tree: from the open criu session to shadows whose pages can be read after the pause.
 
-The order keeps the pause short and the snapshot of one instant:
+The order keeps the pause short and the snapshot consistent:
 
     open      everything slow that may happen while the job runs
     stop      SIGSTOP, top-down
     skeleton  criu dumps all but the private pages and waits in post-dump
-    shadow    criu's exit hook forks a shadow of every process, before criu lets go
+    shadow    criu's exit hook forks a shadow of every process, before criu detaches
     go        SIGCONT, leaf-first: the pause is over
     streams   what the repository has to store
     end       shadows and work files are removed
@@ -50,16 +50,16 @@ from cw_snapshot.snapshot.taken_files import TakenFiles
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _SPARE_ROOM = 1024
-"""Processes that may come between preflight and the stop."""
+"""Room for processes that start between preflight and the stop."""
 
 
 class NodeTake:
     """One take of one tree.
 
     :param tree: the tree as found; it may still change.
-    :param name: of this take, unique on the node; names its work folder.
-    :param log_level: of criu.
-    :param guard_log: file in which the guard tells what it did, if it has to.
+    :param name: this take's name, unique on the node; names its work folder.
+    :param log_level: criu's log level.
+    :param guard_log: file in which the guard logs its actions, if any.
     :param fault: test switch for the shadow maker.
     """
 
@@ -100,14 +100,14 @@ class NodeTake:
         self._to_repair = False
         self._stood_still = timedelta()
         self._go_on: frozenset[int] = frozenset()
-        """Pids that go on by themselves."""
+        """Pids that resume by themselves."""
         self.times = PauseTimes()
         self.without_shadow: list[str] = []
         """Processes whose pages were read during the stop, and why."""
         self.gpu_bytes = 0
-        """In use on the machine's GPUs, if :meth:`preflight` has found that the job uses any."""
+        """Bytes in use on the machine's GPUs, if :meth:`preflight` has found that the job uses any."""
         self.notes: list[Finding] = []
-        """What the user should know of the taken job or of its snapshot."""
+        """Findings for the user about the job or its snapshot."""
 
     @property
     def _images(self) -> Path:
@@ -124,7 +124,7 @@ class NodeTake:
     def preflight(self, job: JobFacts) -> list[Finding]:
         """Findings about the job; nothing is changed.
 
-        :param job: its size, as a prediction takes it.
+        :param job: the job's size, as used for predictions.
         """
         with suppress(CwError, PermissionError):  # the findings say why
             self._way = entrance(self.tree.root.pid)
@@ -132,13 +132,13 @@ class NodeTake:
         return preflight.inspect(self.tree, facts, self._criu, job, goes_on=goes_on)
 
     def claim(self) -> tuple[WorkFolder, Guard]:
-        """From now on no other take begins with this tree. Comes before anything is done to it."""
+        """Keep other takes away from this tree. Call it before touching the tree."""
         if self._work is None or self._guard is None:
             self._work, self._guard = claim(self.tree, self._name, self._limits.give_up, self._guard_log)
         return self._work, self._guard
 
     def open(self) -> None:
-        """Start criu and hold it at pre-dump; look at what is slow to look at."""
+        """Start criu and hold it at pre-dump. Do the slow inspection while the job still runs."""
         self._way = self._way or entrance(self.tree.root.pid)
         images.load_messages()
         work, guard = self.claim()
@@ -174,10 +174,10 @@ class NodeTake:
     # -- the pause ----------------------------------------------------------------------
 
     def stop(self) -> None:
-        """Stop every task; a tree that does not stop in time is let go and tried again."""
+        """Stop every task. If the tree does not stop in time, resume it and retry."""
         guard = self._guard
         if guard is None or not guard.alive():
-            raise NoGuardError(why="it has ended")
+            raise NoGuardError(why="it has exited")
         for attempt in range(self._limits.stop_tries):
             if self._limits.pause is not None:
                 guard.deadlines(self._limits.pause, self._limits.pause + 2 * self._limits.give_up)
@@ -195,8 +195,7 @@ class NodeTake:
             return
 
     def skeleton(self) -> None:
-        """Let criu dump; it then waits in post-dump, and what only a stopped job can tell has
-        been read."""
+        """Let criu dump, then read the state that needs a stopped job. criu waits in post-dump."""
         session = self._running_session
         session.freeze(self._left(self._limits.skeleton))
         self.times.mark("frozen")
@@ -232,11 +231,11 @@ class NodeTake:
         self._files.at_stop(self._images, mapped, lambda: self._left(timedelta.max))
 
     def shadow(self) -> None:
-        """Answer post-dump: criu's exit hook makes the shadows, then criu is done. Where a shadow
-        can't be made, the pages are copied while criu still holds the task."""
+        """Answer post-dump: criu's exit hook makes the shadows, then criu is done. If a shadow can't be made,
+        the pages are copied while criu still holds the task."""
         journal, session = self._journal, self._running_session
         assert journal is not None and self._watch is not None
-        # A clone that does not fit would have the kernel kill the job: no shadow dies first yet.
+        # If a clone does not fit, the kernel kills the job: there is no shadow yet to die first.
         fits = self._watch.spare() >= headroom.clone_bytes(self.tree)
         refuse = 0 if fits else errno.ENOMEM
         journal.make_shadows_of([m.ns_pid for m in self.tree.living], self._threads, refuse=refuse)
@@ -257,12 +256,12 @@ class NodeTake:
 
     @property
     def plugin_stats(self) -> PluginStats:
-        """What the library inside criu did; until :meth:`end`."""
+        """What the library inside criu did; valid until :meth:`end`."""
         assert self._journal is not None
         return self._journal.stats
 
     def go(self) -> None:
-        """Let the job go on: the pause is over. Raises GuardActedError where the guard has done it."""
+        """Resume the job, which ends the pause. Raises GuardActedError if the guard already did."""
         guard, self._stopped = self._guard, False
         assert guard is not None
         guard.refuse_if_acted()
@@ -290,7 +289,7 @@ class NodeTake:
         return pages + image_streams(self._images, carried)
 
     def lost_to(self, error: Exception) -> CwError | None:
-        """What has destroyed a shadow, where an error after `go` may come from that; else None."""
+        """What destroyed a shadow, if that may explain an error after `go`; else None."""
         return self._watch.cause(error) if self._watch else None
 
     @property
@@ -299,7 +298,7 @@ class NodeTake:
         return self._pages.extra_memory_bytes if self._pages else 0
 
     def metadata(self) -> dict[str, Any]:
-        """The manifest's metadata; digests what could wait for the job to go on."""
+        """Build the manifest's metadata, including the digests that could wait until after the pause."""
         assert self._root_facts is not None and self._pages is not None
         self.notes += self._files.complete(self._root_facts) + restorability.about_machine(self._criu)
         return describe.metadata(
@@ -314,7 +313,7 @@ class NodeTake:
         )
 
     def kill(self) -> None:
-        """End the stopped job, whose snapshot is durable."""
+        """Kill the stopped job, whose snapshot is durable."""
         trees.kill(self.tree.members)
 
     def end(self) -> None:
@@ -328,9 +327,9 @@ class NodeTake:
             self._guard = None
 
     def abort(self) -> None:
-        """Give up before or after `go`: the job runs on, nothing of the take is left.
+        """Abort before or after `go`. The job keeps running, and nothing of the take remains.
 
-        :raises GuardActedError: the guard has let it go on, while this command was stopped or hung.
+        :raises GuardActedError: the guard resumed the job while this command was stopped or hung.
         """
         with self._guard.undoing() if self._guard else nullcontext():
             self._undo()
@@ -342,7 +341,7 @@ class NodeTake:
         finally:
             # A dead criu leaves sockets in repair mode, a table that drops packets, changed tasks.
             self._to_repair |= self._session is not None and self._session.died
-            # Shadows that no keeper has yet would stay.
+            # Shadows without a keeper would be left behind.
             if self._pages is None and self._journal is not None:
                 self._to_repair |= any(entry.shadow for entry in self._journal.entries())
             try:

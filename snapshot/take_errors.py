@@ -6,7 +6,7 @@ from cw_snapshot.errors import CwError, ExitCode
 
 
 class TreeChangedError(CwError):
-    """The dumped tree is not the one that was stopped; the job runs on.
+    """The dumped tree is not the one that was stopped; the job keeps running.
 
     Fix: take again.
     """
@@ -15,7 +15,7 @@ class TreeChangedError(CwError):
 
 
 class ShadowMakerFailedError(CwError):
-    """The shadow maker had to leave a task of the job changed; it was put back from the journal.
+    """The shadow maker had to leave a task of the job changed; it was repaired from the journal.
 
     Fix: take again.
     """
@@ -26,8 +26,8 @@ class ShadowMakerFailedError(CwError):
 class PauseExceededError(CwError):
     """The job stood still for {seconds:.2f} s, longer than the {allowed:g} s of --max-pause.
 
-    Fix: check whether this machine was suspended or overloaded, and whether the job's peers gave up on it;
-    then take again.
+    Fix: check whether this machine was suspended or overloaded, and whether the job's peers timed out; then
+    take again.
     """
 
     exit_code = ExitCode.LOST

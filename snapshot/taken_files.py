@@ -20,10 +20,10 @@ from cw_snapshot.snapshot.preflight import restorability
 
 
 class TakenFiles:
-    """The methods are called in their order here.
+    """Call the methods in the order they are defined.
 
-    :param root: the job's file system root as we reach it.
-    :param goes_on: the job runs on after the take.
+    :param root: our path to the job's file system root.
+    :param goes_on: the job keeps running after the take.
     """
 
     def __init__(self, root: Path, *, goes_on: bool) -> None:
@@ -35,12 +35,13 @@ class TakenFiles:
         self.places: list[place_evidence.Place] = []
 
     def at_stop(self, images: Path, mapped: Collection[str], left: Callable[[], timedelta]) -> None:
-        """In the pause; see :func:`file_evidence.at_stop`."""
+        """In the pause; see :func:`.files.evidence.at_stop`."""
         mapped = {*mapped, *linked_files.written(images)}
         self._evidence = file_evidence.at_stop(file_records.records(images), self._root, mapped, left)
 
     def carry(self, images: Path, written: Collection[int], job: RootFacts) -> dict[str, CarriedBytes]:
-        """Right after the pause: the bytes to store, by stream name; see :func:`file_evidence.soon_after`."""
+        """Right after the pause: the bytes to store, by stream name; see
+        :func:`.files.evidence.soon_after`."""
         quiet = job.began if self._goes_on else math.inf
         self._evidence = file_evidence.soon_after(self._evidence, self._root, written, quiet_before=quiet)
         needed = place_evidence.temporary(job.tmpdir, self._root, job.began, job.uid)
@@ -52,7 +53,7 @@ class TakenFiles:
         return self._evidence.carried
 
     def complete(self, job: RootFacts) -> list[Finding]:
-        """Finish :attr:`records`. Returns what would stand in the way of a restore."""
+        """Finish :attr:`records`. Returns what would prevent a restore."""
         self.records = file_evidence.after_go(self._evidence, self._root)
         outputs = outputs_of(job.stdio)
         found = restorability.findings(self.records, self.places, self._root, outputs, goes_on=self._goes_on)

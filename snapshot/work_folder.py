@@ -1,9 +1,9 @@
 """Work folders of takes and restores: on a tmpfs, private, locked by the process that uses them.
 
-The lock ends with its holder, so that a folder left by a dead one is recognised whoever it was.
+The lock dies with its holder, so we can recognize a folder left by any dead process.
 
 Anybody can create names in /dev/shm, so a folder counts only if we own it and nobody else can write it. Work
-folders lie in a private *home* there, which is never removed. The sticky bit keeps others from renaming it,
+folders live in a private *home* there, which is never removed. The sticky bit keeps others from renaming it,
 so paths below a checked home are safe to use.
 """
 
@@ -28,7 +28,7 @@ _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _OTHERS_ANY = stat.S_IRWXG | stat.S_IRWXO
 
 GUARD_FILE = "guard"
-"""Says what is going on; without it the operation has ended."""
+"""Describes the running operation; if it is missing, the operation has ended."""
 
 
 class UnsafeTmpfsError(CwError):
@@ -78,12 +78,13 @@ def _home_name() -> str:
 
 
 def _homes() -> list[Path]:
-    """Usually one. Commands that find its name taken at the same moment make one each."""
+    """Our homes, usually just one. Commands that find its name taken at the same moment each create their
+    own."""
     return _ours_in(PARENT, _home_name(), _OTHERS_ANY)
 
 
 def _home() -> Path:
-    """Where new work folders go. If a stranger has taken the usual name, it gets one that nobody can guess.
+    """Where new work folders go. If another user has taken the usual name, it gets one that nobody can guess.
 
     :raises UnsafeTmpfsError: no name there is safe.
     """
@@ -121,8 +122,8 @@ class WorkFolder:
 def _lock(path: Path, how: int) -> int | None:
     """A descriptor that holds the lock of a work folder; None if the folder is gone or not ours.
 
-    :param how: of flock.
-    :raises BlockingIOError: somebody else holds it, and `how` is not to wait.
+    :param how: flags for flock.
+    :raises BlockingIOError: somebody else holds it, and `how` is non-blocking.
     """
     if (fd := _open_ours(path)) is None:
         return None
@@ -133,12 +134,12 @@ def _lock(path: Path, how: int) -> int | None:
         raise
     if os.fstat(fd).st_nlink:
         return fd
-    os.close(fd)  # who held the lock before has removed it
+    os.close(fd)  # the previous lock holder removed it
     return None
 
 
 def told_guard(path: Path) -> list[str]:
-    """What the guard was told, a fact each (docs/internals/guard.md); nothing after its end."""
+    """The facts recorded for the guard (docs/internals/guard.md); none once it has finished."""
     try:
         if (fd := _open_ours(path)) is None:
             return []
@@ -153,14 +154,14 @@ def told_guard(path: Path) -> list[str]:
 
 
 def is_foreign(path: Path) -> bool:
-    """Whether an operation's pids count in another pid namespace: of a container with which we share the
-    tmpfs. Nobody here can put its job right."""
+    """Whether an operation's pids belong to another pid namespace, that of a container that shares our tmpfs.
+    We can't repair its job from here."""
     told = [line for line in told_guard(path) if line.startswith("seen-from ")]
     return bool(told) and told[-1] != f"seen-from {procfs.our_space()}"
 
 
 def remove_folder(path: Path) -> None:
-    """Remove a work folder, the guard's file last: whoever dies in between leaves the guard its work."""
+    """Remove a work folder, the guard's file last: if we die midway, the guard still finishes the work."""
     for entry in path.iterdir() if path.is_dir() else []:  # a guard that has acted has removed it
         if entry.is_dir() and not entry.is_symlink():
             shutil.rmtree(entry, ignore_errors=True)
@@ -171,7 +172,7 @@ def remove_folder(path: Path) -> None:
 
 
 def abandoned_folders() -> list[Path]:
-    """Work folders whose owner has died, and whose guard as well."""
+    """Work folders whose owner and guard have both died."""
     return [path for path in work_folders() if not _in_use(path)]
 
 
@@ -181,7 +182,8 @@ def folders_in_use() -> list[Path]:
 
 
 def work_folders() -> list[Path]:
-    """Of all operations on this node, also of dead ones. Older versions made theirs directly in the tmpfs."""
+    """Work folders of all operations on this node, including dead ones. Older versions made theirs directly
+    in the tmpfs."""
     if why_unsafe():
         return []
     return [path for folder in (*_homes(), PARENT) for path in _ours_in(folder, _PREFIX)]
@@ -207,7 +209,7 @@ def taken_over(path: Path) -> Iterator[bool]:
 
 
 def _guarded(path: Path) -> bool:
-    """Whether the guard lives. It takes the lock only a moment after its command has died."""
+    """Whether the guard is alive. It takes the lock only a moment after its command has died."""
     for line in told_guard(path):
         if line.startswith("guard "):
             _, pid, start = line.split()
@@ -219,10 +221,10 @@ def _guarded(path: Path) -> bool:
 
 @contextmanager
 def entry_lock() -> Iterator[None]:
-    """Held while an operation looks at the others of this node and makes its own work folder known."""
+    """Held while an operation checks the others on this node and registers its own work folder."""
     _home()
     with ExitStack() as held:
-        for home in _homes():  # everybody's list has the oldest, and the same order
+        for home in _homes():  # every list has the oldest, and the same order
             if (fd := _lock(home, fcntl.LOCK_EX)) is not None:
                 held.callback(os.close, fd)
         yield

@@ -1,12 +1,11 @@
-"""Run a cw-snapshot command in which somebody is killed at a chosen moment.
+"""Run a cw-snapshot command and kill one of its processes at a chosen moment.
 
     python die.py VICTIM MOMENT WORDS...
 
-VICTIM is `command`, `guard`, `both`, `criu` or `keeper`; `caller` is who has started the command,
-`all` the caller, then the command, and `unit` these and the guard; `hang` stops the command, `busy` has it
-wait for its guard's end without a word. MOMENT is
-`before:METHOD` or `after:METHOD` of the node's take or restore, or `METHOD:MILLISECONDS` for so long
-after the method began.
+VICTIM is `command`, `guard`, `both`, `criu` or `keeper`. `caller` is the command's parent, `all` is the
+caller and then the command, and `unit` adds the guard. `hang` stops the command; `busy` makes it wait
+silently until its guard exits. MOMENT is `before:METHOD` or `after:METHOD` of the node's take or restore, or
+`METHOD:MILLISECONDS` for that long after the method began.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ Node = NodeTake | NodeRestore
 
 
 def kill(victim: str, node: Any) -> None:
-    with suppress(ProcessLookupError, ProcessGoneError, AttributeError):  # not there yet, or no more
+    with suppress(ProcessLookupError, ProcessGoneError, AttributeError):  # not started, or gone
         if victim == "hang":
             os.kill(os.getpid(), signal.SIGSTOP)
         if victim == "busy":
@@ -56,7 +55,7 @@ def _criu_below(node: NodeRestore) -> int:
 
 
 def arrange(kind: type[Node], victim: str, moment: str) -> bool:
-    """Returns whether there is such a moment."""
+    """Schedule the kill. Returns whether the moment exists."""
     word, _, rest = moment.partition(":")
     method = rest if word in ("before", "after") else word
     original: Callable[..., Any] | None = getattr(kind, method, None)
@@ -83,7 +82,7 @@ def _later(victim: str, node: Any, milliseconds: float) -> None:
 
 
 def at_injection(victim: str, milliseconds: float) -> None:
-    """Kill so long after the shadow maker has begun."""
+    """Kill the victim this long after the shadow maker starts."""
     original = NodeTake.shadow
 
     def watch(node: Any, journal: Journal) -> None:

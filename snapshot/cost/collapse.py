@@ -1,16 +1,16 @@
-"""Joining the small pages of a running job to huge ones, so that the pause gets shorter.
+"""Collapsing a running job's small pages into huge pages to shorten the pause.
 
 process_madvise(2) with MADV_COLLAPSE (Linux 6.1) makes the kernel copy the 512 small pages of an
 aligned 2 MiB range into one huge page, in this thread and at its cost: about 2.5 s per GiB. It
 needs CAP_SYS_NICE and the right to trace the process, and ignores the settings of
 /sys/kernel/mm/transparent_hugepage, but not a job's own MADV_NOHUGEPAGE.
 
-Memory grows by what a range lacked. Only ranges are collapsed of which the process alone has at
-least 3/4 of the pages, so that the collapsed memory grows by a third at the most. Pages that
-forked processes still share count as lacking: the collapse would copy them for this process.
+Memory grows by the pages that a range was missing. We collapse a range only if at least 3/4 of its pages are
+exclusive to the process, so it grows by at most a third. Pages that forked processes still share count as
+missing: the collapse would copy them for this process.
 
-The thread that collapses keeps its usual priority: the kernel holds the job's mmap lock for
-writing while it copies one range, and a thread that other work holds up would hold up the job.
+The thread that collapses keeps its usual priority: the kernel holds the job's mmap lock for writing while it
+copies one range, so delaying this thread would delay the job.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _PROCESS_MADVISE = 440
 _MADV_COLLAPSE = 25
 _PAGES = HUGE_BYTES // PAGE_SIZE
 LEAST_PAGES = _PAGES * 3 // 4
-"""Of a range, so that what is collapsed grows by a third at the most."""
+"""The fewest pages a range must have, so that collapsing grows it by at most a third."""
 SECONDS_OF_RANGE = 0.0053
 """2 GiB took 5.5 s."""
 
@@ -55,7 +55,7 @@ class Candidate:
     pid: int
     start: int
     pages: int
-    """The process's own, of 512."""
+    """How many of the 512 pages are exclusive to the process."""
 
     @property
     def growth_bytes(self) -> int:
@@ -65,7 +65,7 @@ class Candidate:
 
 @dataclass(slots=True)
 class Collapse:
-    """What a collapse has done."""
+    """The result of a collapse."""
 
     candidates: int = 0
     """Ranges of 2 MiB that were worth it."""
@@ -77,9 +77,9 @@ class Collapse:
     """Ranges that the kernel refused, by the name of the error: EINVAL where the job forbids huge
     pages, EAGAIN for pages that are in use or pinned, ENOMEM where no huge page is free."""
     stopped: str = ""
-    """Why it ended before all candidates had their turn; empty when they all had."""
+    """Why the collapse stopped early; empty if it tried every candidate."""
     seconds: float = 0.0
-    """Of one core; before a collapse those that are expected."""
+    """CPU seconds on one core; an estimate before the collapse."""
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -110,14 +110,14 @@ def populated_ranges(runs: Runs, start: int, end: int) -> list[int]:
 
 
 def planned(candidates: Sequence[Candidate]) -> Collapse:
-    """What a collapse would do at the most."""
+    """The most that a collapse would do."""
     growth = sum(c.growth_bytes for c in candidates)
     count = len(candidates)
     return Collapse(candidates=count, growth_bytes=growth, seconds=SECONDS_OF_RANGE * count)
 
 
 def find(tree: Tree) -> list[Candidate]:
-    """What a collapse of a running tree would join. 10 ms per GiB."""
+    """Find the ranges of a running tree that are worth collapsing. Takes 10 ms per GiB."""
     found: list[Candidate] = []
     for member in tree.living:
         with suppress(ProcessGoneError, PermissionError):
@@ -163,10 +163,10 @@ def collapse(
     limit: timedelta,
     one: Callable[[int, int], int] = _collapse_range,
 ) -> Collapse:
-    """Join what is worth it, until all is done, the time is over or the memory that may be spent is.
+    """Collapse the candidates until all are done, or time or headroom runs out.
 
     :param headroom: bytes by which the job may grow.
-    :param one: collapses the range at an address of a process (pidfd); a test's own.
+    :param one: collapses the range at an address of a process (pidfd); tests replace it.
     """
     begin = time.monotonic()
     waiting = list(candidates)
@@ -179,7 +179,7 @@ def collapse(
         try:
             for candidate in (c for c in waiting if c.pid == pid):
                 if time.monotonic() - begin > limit.total_seconds():
-                    done.stopped = f"the time of {limit.total_seconds():.0f} s is over"
+                    done.stopped = f"the time limit of {limit.total_seconds():.0f} s was reached"
                 elif done.growth_bytes + candidate.growth_bytes > headroom:
                     done.stopped = "memory is short"
                 elif (error := one(pidfd, candidate.start)) == errno.EPERM:

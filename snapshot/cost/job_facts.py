@@ -25,10 +25,10 @@ from cw_snapshot.snapshot.network.socket_peers import tcp_connections
 HUGE_BYTES = 2 << 20
 """A huge page of x86_64."""
 _SAMPLES = 4096
-"""Pages of a tree that are looked at to tell how much its processes share: 2 µs each, and a share
-of one half is told within 2 % (the standard error of 4096 draws is 0.8 %)."""
+"""Pages sampled to estimate how much a tree's processes share. Each costs 2 µs. A share of one half is
+estimated within 2 % (the standard error of 4096 draws is 0.8 %)."""
 _BUSY_SECONDS = 0.06
-"""For so long at least the job's processor time is watched."""
+"""Measure the job's CPU time for at least this long."""
 _KERNELS = ("[vdso", "[vvar", "[vsyscall")
 _GONE = (ProcessGoneError, PermissionError)
 
@@ -38,7 +38,7 @@ Identity = tuple[int, int]
 
 @dataclass(slots=True)
 class _Sums:
-    """What has been found in the processes so far."""
+    """Totals over the processes inspected so far."""
 
     processes: int = 0
     threads: int = 0
@@ -48,7 +48,7 @@ class _Sums:
     page_table_bytes: int = 0
     reserved_bytes: int = 0
     private_bytes: int = 0
-    """Of each process, what they share included."""
+    """Summed per process, including the pages they share."""
     hugetlb_bytes: int = 0
     forks: list[ForkSize] = field(default_factory=list)
     sockets: set[int] = field(default_factory=set)
@@ -58,7 +58,7 @@ class _Sums:
 
 
 def read(tree: Tree) -> JobFacts:
-    """Look at a running tree. Processes that end meanwhile are left out."""
+    """Inspect a running tree. Processes that exit meanwhile are left out."""
     sums = _Sums()
     begun, cpu = time.monotonic(), _cpu_seconds(tree)
     for member in tree.living:
@@ -68,7 +68,7 @@ def read(tree: Tree) -> JobFacts:
         connections = sum(1 for c in tcp_connections(tree.root.pid) if c.inode in sums.sockets)
     except ProcessGoneError:
         connections = 0
-    # Processor time is counted in ticks of 10 ms: over less time it says nothing.
+    # CPU time is counted in 10 ms ticks, so a shorter interval says nothing.
     time.sleep(max(0.0, begun + _BUSY_SECONDS - time.monotonic()))
     passed = time.monotonic() - begun
     return JobFacts(
@@ -89,7 +89,7 @@ def read(tree: Tree) -> JobFacts:
 
 
 def _cpu_seconds(tree: Tree) -> float:
-    """Processor time of a tree's processes so far."""
+    """CPU time of a tree's processes so far."""
     total = 0.0
     for member in tree.living:
         with suppress(ProcessGoneError):
@@ -108,7 +108,7 @@ def _add(sums: _Sums, pid: int) -> None:
         small_pages=max(0, private - huge) // PAGE_SIZE,
         huge_pages=huge // HUGE_BYTES,
         pid=pid,
-        # What is pinned of shared memory is not copied, and VmPin does not tell which it is.
+        # Pinned shared memory is not copied, but VmPin does not separate it from private memory.
         pinned_bytes=min(_bytes(status, "VmPin"), private),
     )
     for identity, size in _copied_by_criu(pid, descriptors, mappings):
@@ -155,8 +155,8 @@ def _huge_bytes(pid: int, anonymous: Sequence[Mapping]) -> int:
 def _copied_by_criu(
     pid: int, descriptors: Sequence[Descriptor], mappings: Sequence[Mapping]
 ) -> Iterator[tuple[Identity, int]]:
-    """Memory that has no name in a file system, mapped or only held open: shared anonymous memory,
-    memfds, deleted files. Each with the bytes that it has, holes left out."""
+    """Memory that has no name in a file system, mapped or only held open: shared anonymous memory, memfds,
+    deleted files. Sizes exclude holes."""
     base = procfs.PROC / str(pid)
     paths = [base / "map_files" / f"{m.start:x}-{m.end:x}" for m in mappings if not m.private and m.inode] + [
         base / "fd" / str(d.fd) for d in descriptors if d.target.endswith(" (deleted)")
@@ -177,11 +177,11 @@ def _nameless(path: Path) -> tuple[Identity, int] | None:
 
 
 def _unique_share(sums: _Sums) -> float:
-    """How much of the processes' private memory is there once: those that were forked have pages in
-    common, at the same addresses. So every n-th page of the address space is looked at in all of them."""
+    """The fraction of the processes' private memory that is unique. Forked processes share pages at the same
+    addresses, so we sample every n-th page of the address space in all of them."""
     if sums.processes < 2 or not sums.private_bytes:
         return 1.0
-    step = max(1, sums.private_bytes // PAGE_SIZE // _SAMPLES) | 1  # odd: no beat with sizes
+    step = max(1, sums.private_bytes // PAGE_SIZE // _SAMPLES) | 1  # odd, to avoid aliasing
     seen, frames = 0, set[int]()
     for pid, mappings in sums.anonymous.items():
         with suppress(*_GONE), Pagemap(pid) as pagemap:

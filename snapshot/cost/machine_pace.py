@@ -1,7 +1,7 @@
-"""Measuring how fast this machine does what a pause is made of, in about 120 ms.
+"""Measuring this machine's speed at the operations that make up a pause. Takes about 120 ms.
 
-Each figure is the best of several tries: a try that others disturb is longer, none is shorter. That has to
-hold for the figures too, because the best one ever measured is kept.
+Each figure is the best of several tries: interference can only make a try slower. That has to hold for the
+figures too, because the best one ever measured is kept.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _WRITE_TRIES = 3
 _LOOK_TRIES = 5
 _LOOKS = 100
 _MOST_OF_A_FORK = 0.2
-"""What a fork without the pages can be of one with them: 4 to 8 %. More is other work's."""
+"""A fork without the pages takes 4 to 8 % of the time of one with them. Anything more is interference."""
 
 
 def measure() -> Pace:
@@ -45,12 +45,12 @@ def measure() -> Pace:
 
 
 def page_seconds(empty: float, filled: float) -> float:
-    """What a fork needs for a page, out of the seconds of one without the pages and one with them."""
+    """Fork time per page, from the seconds of one fork without the pages and one with them."""
     return (filled - min(empty, _MOST_OF_A_FORK * filled)) / (_FORK_BYTES // PAGE_SIZE)
 
 
 def cores() -> int:
-    """Processors that may be used."""
+    """The number of CPUs that we may use."""
     return len(os.sched_getaffinity(0))
 
 
@@ -59,7 +59,7 @@ def _best(tries: int, work: Callable[[], float]) -> float:
 
 
 def _fork() -> float:
-    """Seconds of a fork of this process."""
+    """Seconds to fork this process."""
     begin = time.perf_counter()
     pid = os.fork()
     if not pid:
@@ -70,7 +70,7 @@ def _fork() -> float:
 
 
 def _write() -> float:
-    """Seconds of writing a new file in memory."""
+    """Seconds to write a new file in memory."""
     data = bytes(_WRITE_BYTES)
     fd = os.memfd_create("cw-pace", os.MFD_CLOEXEC)
     try:
@@ -82,7 +82,7 @@ def _write() -> float:
 
 
 def _look() -> float:
-    """Seconds of looking at a process in /proc, which stands for criu's many small questions."""
+    """Seconds to inspect a process in /proc; a proxy for criu's many small queries."""
     begin = time.perf_counter()
     for _ in range(_LOOKS):
         fd = os.open("/proc/self/stat", os.O_RDONLY | os.O_CLOEXEC)

@@ -1,9 +1,8 @@
 """Predicting what a take will cost: the model, from facts about the job and the machine's pace.
 
-A pause is the sum of what its parts cost. The constants below are a least-error fit to the pauses
-of 40 jobs that have much of one or two things, with criu 4.1 on Linux 6.18 (2 cores, AMD EPYC); the
-parts that each is about are those in which these pauses differed. Of another machine the
-calibration (`machine_pace`) knows the pace.
+A pause is the sum of what its parts cost. The constants below are a least-error fit to the pauses of 40 jobs
+that each stress one or two parts, with criu 4.1 on Linux 6.18 (2 cores, AMD EPYC). Each constant covers a
+part in which those pauses differed. Calibration (`machine_pace`) scales them to other machines.
 """
 
 from __future__ import annotations
@@ -13,28 +12,28 @@ from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
 
 _BASE_SECONDS = 0.0075
-"""What every pause has: criu freezes and ends (4 ms), its images and the files are looked at."""
+"""The fixed cost of a pause: criu freezes and exits (4 ms), and we inspect its images and the files."""
 _PROCESS_SECONDS = 0.0023
 """criu's parasite and files of one process, and the calls that make its shadow."""
 _THREAD_SECONDS = 0.00023
 """Stopping, seizing and dumping one more thread."""
 _DESCRIPTOR_SECONDS = 0.000026
-"""criu fetches each descriptor and writes it down."""
+"""criu fetches each descriptor and records it."""
 _CONNECTION_SECONDS = 0.0004
 """criu puts each connected TCP socket into repair mode and reads its queues."""
 _MAPPING_SECONDS = 0.000005
-"""criu parses and dumps each mapping, and the fork makes it again."""
+"""criu parses and dumps each mapping, and the fork duplicates it."""
 _BUSY = 0.7
-"""A job that computes on all processors has left nothing of the kernel's and criu's work in their caches:
-DDP jobs of 9 processes paused 1.7 times as long as idle processes of that shape."""
+"""A job that keeps all CPUs busy evicts the kernel and criu from their caches: DDP jobs of 9 processes paused
+1.7 times as long as idle processes of that shape."""
 _ENTRY_SECONDS_PER_BYTE = 0.002 / (1 << 30)
-"""Without PAGEMAP_SCAN criu looks at each page of each private mapping, also of those that are only
-reserved; the mask makes them absent, and no fewer."""
+"""Without PAGEMAP_SCAN, criu checks every page of every private mapping, even one that is only reserved. The
+mask reports the pages as absent but does not reduce their number."""
 _COLD_TABLES = 1.4
-"""The page tables of a large job are in no cache, those of the calibration are."""
+"""A large job's page tables are not cached, unlike those of the calibration."""
 _HUGE_PAGE_PAGES = 18
-"""A huge page costs a fork as much as so many small ones: one entry, and the page table that is
-kept for splitting it (mm/huge_memory.c, copy_huge_pmd). 1 GiB: 1 to 2 ms."""
+"""A huge page costs a fork as much as this many small ones: one entry, and the page table that is kept for
+splitting it (mm/huge_memory.c, copy_huge_pmd). 1 GiB: 1 to 2 ms."""
 _PINNED_COPIES = 3
 """The kernel copies pinned pages inside fork one by one (mm/memory.c, copy_present_page), and splits
 huge ones first: 1 GiB in 1013 ms, a third of the rate at which a file in memory is written."""
@@ -44,7 +43,7 @@ _CARRIED_COPIES = 1.5
 """We read files on a tmpfs and private pages of hugetlbfs into memory."""
 
 _GPU_SECONDS_PER_BYTE = 1 / 3e9 + 1 / 6e9
-"""To the host and back, when no earlier take tells. Users report 1 to 5 and 2 to 11 GB/s
+"""Round trip to the host, used until a take has measured it. Users report 1 to 5 and 2 to 11 GB/s
 (NVIDIA/cuda-checkpoint#29 and others)."""
 
 _MiB = 1 << 20
@@ -52,22 +51,22 @@ _MiB = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """How fast this machine does what a pause is made of."""
+    """This machine's speed at the operations that make up a pause."""
 
     page_seconds: float = 68e-9
-    """fork, for each 4 KiB page of a small process."""
+    """Fork time per 4 KiB page of a small process."""
     byte_seconds: float = 0.33e-3 / _MiB
     """Writing new pages of a file in memory: about 3 GiB/s."""
     look_seconds: float = 6.7e-6
-    """Reading /proc/PID/stat, which stands for all that criu asks of the kernel."""
+    """Time to read /proc/PID/stat; a proxy for all of criu's kernel queries."""
     cores: int = 1
     """Forks of several processes run at the same time."""
     measured: bool = False
-    """False: these are the constants above, of the machine on which the model was made."""
+    """False if these are the constants above, from the model's reference machine."""
 
     @property
     def factor(self) -> float:
-        """The kernel's pace in everything that is not copying, against the machine of the model."""
+        """The kernel's pace at everything but copying, relative to the reference machine."""
         return self.look_seconds / Pace().look_seconds
 
 
@@ -78,13 +77,13 @@ class ForkSize:
     small_pages: int
     """Present or swapped 4 KiB pages of private memory that no huge page holds."""
     huge_pages: int
-    """Of 2 MiB."""
+    """The number of 2 MiB pages."""
     pid: int = 0
     pinned_bytes: int = 0
-    """Of its private memory, pinned for DMA (VmPin): copied, not shared."""
+    """Private memory pinned for DMA (VmPin). A fork copies it instead of sharing it."""
 
     def seconds(self, pace: Pace) -> tuple[float, float, float]:
-        """For the small pages, the huge ones and the copies of the pinned ones."""
+        """Fork time for small pages, huge pages and copies of pinned pages."""
         return (
             self.small_pages * _COLD_TABLES * pace.page_seconds,
             self.huge_pages * _HUGE_PAGE_PAGES * _COLD_TABLES * pace.page_seconds,
@@ -92,14 +91,14 @@ class ForkSize:
         )
 
     def collapsed(self, ranges: int, small_pages: int) -> ForkSize:
-        """As it would be with so many more huge pages in the place of so many small ones."""
+        """The size after replacing the given number of small pages with huge pages."""
         small = max(0, self.small_pages - small_pages)
         return replace(self, small_pages=small, huge_pages=self.huge_pages + ranges)
 
 
 @dataclass(frozen=True, slots=True)
 class JobFacts:
-    """What the cost of a take depends on, of a whole tree."""
+    """The facts about a whole tree that determine the cost of a take."""
 
     processes: int
     threads: int
@@ -108,7 +107,7 @@ class JobFacts:
     """Connected TCP sockets."""
     mappings: int
     forks: tuple[ForkSize, ...]
-    """Of each process."""
+    """One per process."""
     private_bytes: int
     """Private memory; what forked processes still share counts once."""
     shared_bytes: int
@@ -120,12 +119,12 @@ class JobFacts:
     queues: int = 0
     """Descriptors of pipes and sockets, whose content criu writes into its images."""
     busy: float = 0.0
-    """Share of the processors that the job uses, 0 to 1."""
+    """Share of the CPUs that the job uses, 0 to 1."""
     gpu_bytes: int = 0
-    """In use on this machine's GPUs, by whomever. When the processes are dumped it is private memory."""
+    """Memory in use on this machine's GPUs, by any process. At dump time it is private memory."""
     page_table_bytes: int = 0
-    """VmPTE of all processes. Told, not reckoned with: shared memory and huge pages have tables too,
-    which a fork does not copy (mm/memory.c, vma_needs_copy) or that are empty."""
+    """VmPTE of all processes. Reported, but not part of the model: shared memory and huge pages have tables
+    too, which a fork does not copy (mm/memory.c, vma_needs_copy) or that are empty."""
 
     @property
     def small_pages(self) -> int:
@@ -142,7 +141,7 @@ class JobFacts:
 
 @dataclass(frozen=True, slots=True)
 class PauseParts:
-    """Seconds of the pause by what they are spent on."""
+    """The pause broken down by cause, in seconds."""
 
     base: float
     processes: float
@@ -156,7 +155,7 @@ class PauseParts:
     shared: float
     carried: float
     reserved: float = 0.0
-    """criu's look at each page that might be there, on kernels before 6.7."""
+    """criu's check of every possible page, on kernels before 6.7."""
     gpus: float = 0.0
     """GPU memory on its way to the host and back. --max-pause does not bound it."""
 
@@ -170,16 +169,16 @@ class PauseParts:
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """What earlier takes tell about the next one, or what is assumed without them."""
+    """Rates measured in earlier takes, or defaults if there were none."""
 
     bytes_per_second: float
-    """Seen, from the end of the pause to the commit."""
+    """Bytes seen per second, from the end of the pause to the commit."""
     source: str
-    """Where that is from, as the user reads it."""
+    """Where that rate comes from, worded for the user."""
     stored_share: float | None = None
-    """Stored of seen bytes; None when no earlier take tells."""
+    """Ratio of stored to seen bytes; None if no earlier take measured it."""
     pause_factor: float = 1.0
-    """Actual against modelled pauses of this job."""
+    """Ratio of this job's actual to modelled pauses."""
     gpu_seconds_per_byte: float = _GPU_SECONDS_PER_BYTE
     """To the host and back."""
 
@@ -193,7 +192,7 @@ class Prediction:
     rates: Rates
     parts: PauseParts
     durable_seconds: float
-    """From the command's beginning to the commit."""
+    """From the command's start to the commit."""
 
     @property
     def pause_seconds(self) -> float:
@@ -211,19 +210,19 @@ class Prediction:
 
     @property
     def stored_most_bytes(self) -> int:
-        """Nothing is known to the repository and nothing can be compressed."""
+        """The worst case: no deduplication and no compression."""
         return self.read_bytes
 
     @property
     def stored_bytes(self) -> int | None:
-        """As much of it as earlier takes of the job have stored; None without them."""
+        """An estimate from the share that earlier takes of the job stored; None without them."""
         share = self.rates.stored_share
         return None if share is None else round(share * self.read_bytes)
 
     @property
     def extra_memory_bytes(self) -> int:
-        """The most that shadows can cost: the job rewrites everything while they live. Pinned memory
-        is copied for certain. So is the host's copy of GPU memory, which the job gives back."""
+        """The most that shadows can cost: the job rewrites everything while they live. Pinned memory is
+        always copied. So is the host's copy of GPU memory, which the job frees."""
         return self.facts.private_bytes + self.facts.gpu_bytes
 
     def to_json(self) -> dict[str, Any]:
@@ -248,18 +247,18 @@ class Prediction:
 
 
 _BEFORE_AND_AFTER_SECONDS = 0.1
-"""Of a take beside the pause and the pages: preflight, criu's start, the commit."""
+"""Time of a take outside the pause and the pages: preflight, starting criu, the commit."""
 _BEFORE_AND_AFTER_OF_PROCESS = 0.015
 
 
 def parallel(costs: Sequence[float], cores: int) -> float:
-    """Seconds until works of these lengths are done on so many cores, each work on one of them: no
-    less than the longest and than the sum shared out evenly."""
+    """Seconds to run tasks of these lengths on the given cores, one core per task. That is at least the
+    longest task, and at least the sum divided evenly."""
     return max([sum(costs) / max(1, cores), *costs], default=0.0)
 
 
 def pause_parts(facts: JobFacts, pace: Pace) -> PauseParts:
-    """What the pause is made of."""
+    """Break the predicted pause down into its parts."""
     forks = [fork.seconds(pace) for fork in facts.forks]
     total = sum(map(sum, forks))
     # Each kind's share of the time that the forks take together.
@@ -283,9 +282,9 @@ def pause_parts(facts: JobFacts, pace: Pace) -> PauseParts:
 
 
 def predict(facts: JobFacts, pace: Pace, rates: Rates, spent_seconds: float = 0.0) -> Prediction:
-    """What a take of such a job costs on such a machine.
+    """Predict the cost of taking this job on this machine.
 
-    :param spent_seconds: of the take, already.
+    :param spent_seconds: time that the take has already used.
     """
     parts = pause_parts(facts, pace).times(rates.pause_factor)
     parts = replace(parts, gpus=rates.gpu_seconds_per_byte * facts.gpu_bytes)

@@ -27,7 +27,7 @@ GUARDS_SINCE = (4, 2)
 """First criu that dumps MADV_GUARD_INSTALL regions."""
 
 LOG_LEVEL = 2
-"""criu's log: 2 has errors and warnings. 4 tells every step, at 3 ms a process in the pause."""
+"""criu's log level. 2 logs errors and warnings; 4 logs every step and adds 3 ms per process to the pause."""
 
 _MULTIARCH = "x86_64-linux-gnu"
 _CHECK_SECONDS = 30
@@ -103,7 +103,7 @@ def _version(command: list[str]) -> tuple[int, ...] | None:
 
 
 def find_pycriu(binary: Path) -> Path | None:
-    """The pycriu of a criu. The one under the same prefix comes first, as it is of the same release; then
+    """The pycriu of a criu. The one under the same prefix comes first, as it is from the same release; then
     ours, then the system's. Any version of Python will do: only generated messages are used."""
 
     def under(*prefixes: Path) -> list[Path]:
@@ -156,8 +156,8 @@ def find_criu() -> Criu:
 def load_pycriu() -> None:
     """Make `pycriu.rpc_pb2` and `pycriu.images.*_pb2` of the criu in use importable.
 
-    Only its generated messages are used. The packages themselves are not run: they import what
-    does not work with every protobuf, and take 0.1 s for it.
+    Only its generated messages are used. The packages themselves are not run: their imports take 0.1 s and
+    don't work with every protobuf version.
     """
     folder = find_criu().pycriu
     for name, path in (("pycriu", folder), ("pycriu.images", folder / "images")):

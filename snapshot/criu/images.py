@@ -1,8 +1,8 @@
 """Reading and editing CRIU's image files with the protobuf classes that come with criu.
 
-An image is one or two 32-bit magics, then entries of a 32-bit size and that many bytes of
-protobuf (criu.org/Images). Only images whose entries carry no extra blob are read here. The
-magics are kept as they are, so an edited image stays one of the criu that wrote it.
+An image is one or two 32-bit magics, then entries of a 32-bit size and that many bytes of protobuf
+(criu.org/Images). Only images whose entries carry no extra blob are read here. The magics are kept as they
+are, so an edited image still matches the criu that wrote it.
 
 pycriu's own `images.load` is not used: it turns messages into dictionaries, which is slow, and
 its 4.1.1 does not run on protobuf 7.
@@ -52,7 +52,7 @@ O_APPEND = 0o2000
 class ImageDamagedError(CwError):
     """CRIU image {path} cannot be read: {why}.
 
-    Fix: the snapshot was made by another criu, or is damaged; `cw-snapshot verify` tells which.
+    Fix: the snapshot was made by another criu, or is damaged; `cw-snapshot verify` shows which.
     """
 
     exit_code = ExitCode.INTEGRITY
@@ -66,8 +66,8 @@ def message(module: str, name: str) -> Any:
 
 
 def load_messages() -> None:
-    """Import what is read of the images in a take's pause: the first use of these takes 6 ms of
-    processor time, and more where the disk is busy."""
+    """Import the message types that a take reads in the pause. Their first use costs 6 ms of CPU time, and
+    longer if the disk is busy."""
     message("pstree", "pstree_entry")
     message("fdinfo", "file_entry")
     message("remap_file_path", "remap_file_path_entry")
@@ -117,7 +117,7 @@ def load(path: Path, module: str, name: str, *, head: str | None = None) -> list
 
 
 def head(path: Path, module: str, name: str) -> Any:
-    """The first entry of an image that goes on with a blob."""
+    """The first entry of an image in which a blob follows."""
     with path.open("rb") as image:
         payload = next(_payloads(image.read(_HEAD_BYTES), path), b"")
     try:
@@ -196,8 +196,8 @@ def vmas(folder: Path, ns_pid: int) -> list[Vma]:
 
 
 def mappings_of(mm: Any) -> list[Any]:
-    """The entries of an mm image that are mappings. Behind them criu 4.2 has the guard regions, as if
-    they were mappings too (criu/include/image.h)."""
+    """The entries of an mm image that are mappings. criu 4.2 appends the guard regions, as if they were
+    mappings too (criu/include/image.h)."""
     return [entry for entry in mm.vmas if not entry.status & VMA_GUARD]
 
 
@@ -224,7 +224,7 @@ def has_memory(folder: Path, ns_pid: int) -> bool:
 
 
 def remapped(folder: Path) -> set[int]:
-    """Ids of the files that criu finds again by another name than theirs: they were deleted."""
+    """Ids of deleted files, which criu finds under another name."""
     path = folder / "remap-fpath.img"
     if not path.exists():
         return set()
@@ -232,9 +232,9 @@ def remapped(folder: Path) -> set[int]:
 
 
 def run_id(folder: Path) -> str:
-    """What criu called its run when it made the dump; part of the name of its nftables table
-    (criu/netfilter.c, nftables_get_table)."""
+    """The id of the criu run that made the dump; part of the name of its nftables table (criu/netfilter.c,
+    nftables_get_table)."""
     (inventory,) = load(folder / "inventory.img", "inventory", "inventory_entry")
     if not re.fullmatch(r"[\w-]*", str(inventory.dump_criu_run_id), re.ASCII):  # it goes into nft commands
-        raise ImageDamagedError(path=folder / "inventory.img", why="its run id is no UUID")
+        raise ImageDamagedError(path=folder / "inventory.img", why="its run id is not a UUID")
     return str(inventory.dump_criu_run_id)

@@ -11,20 +11,20 @@ from cw_snapshot.snapshot.kernel.tree import Member
 from cw_snapshot.snapshot.native import plugin_dir
 
 _GHOST_LIMIT = (1 << 32) - 1
-"""Bytes of a deleted file that criu carries; the field is 32 bits wide."""
+"""Size limit in bytes for a deleted file that criu carries; the field is 32 bits wide."""
 
 _WARNINGS = 2
 """The log level at which criu says what it drops; snapshot/files/lost_state.py reads that."""
 
 
 NO_BREAKPOINTS = {"CRIU_FAULT": "130"}
-"""Environment that makes criu single out its parasite's last system call by tracing and not by a
-hardware breakpoint (criu/include/fault-injection.h, FI_NO_BREAKPOINTS): removing a breakpoint
-waits for an RCU grace period of the kernel, 10-20 ms a process inside the pause."""
+"""Environment that makes criu catch its parasite's last system call by tracing and not by a hardware
+breakpoint (criu/include/fault-injection.h, FI_NO_BREAKPOINTS): removing a breakpoint waits for an RCU grace
+period of the kernel, 10-20 ms per process inside the pause."""
 
 
 def dump_environment(*, journal: int, flags: int, hold: int, links: int) -> dict[str, str]:
-    """The environment of a dumping criu: what its library is told (criu_cow_c/plugin.c).
+    """The environment of a dumping criu, which configures our library (criu_cow_c/plugin.c).
 
     :param journal, flags, hold, links: descriptors.
     """
@@ -57,7 +57,7 @@ def _common(images_fd: int, log: str, log_level: int) -> Any:
 
 
 def dump_options(root: Member, images_fd: int, *, log_level: int) -> Any:
-    """Options to dump the tree of `root`; it goes on afterwards."""
+    """Options to dump the tree of `root`; the tree stays alive afterwards."""
     options = _common(images_fd, "dump.log", max(log_level, _WARNINGS))
     options.pid = root.ns_pid
     options.leave_running = True
@@ -71,7 +71,7 @@ def dump_options(root: Member, images_fd: int, *, log_level: int) -> Any:
 def restore_options(images_fd: int, *, shell_job: bool, log_level: int) -> Any:
     """Options to restore a tree as the child of criu's parent (cw-init)."""
     options = _common(images_fd, "restore.log", log_level)
-    # A sibling of criu survives criu's end even where it asked to die with its parent.
+    # A sibling of criu survives criu's exit even if it asked to die with its parent.
     options.rst_sibling = True
     options.shell_job = shell_job
     # The tasks stay in the cgroup of cw-init: the one of the new allocation.

@@ -1,13 +1,13 @@
 """One conversation with `criu swrk`: one dump or restore, with its callbacks.
 
-The wire is SOCK_SEQPACKET with one protobuf message a datagram (criu/cr-service.c). criu asks
-at every stage and waits for as long as we like: that is how a tree is held frozen, or held half
-restored, until everybody is ready. Refusing a callback is the clean way to give up; criu is
-killed only by :meth:`CriuSession.kill`, which may harm the job.
+The wire is SOCK_SEQPACKET with one protobuf message per datagram (criu/cr-service.c). criu calls back at
+every stage and waits for as long as we like: that is how a tree is held frozen, or held half restored, until
+everybody is ready. Refusing a callback is the clean way to abort; criu is killed only by
+:meth:`CriuSession.kill`, which may harm the job.
 
-Facts that shape the use of it: in the host's network namespace criu never calls `network-lock`,
-so "all frozen, nothing dumped" is `query-ext-files` (RPC only); `post-dump` can still be refused;
-on restore all sockets exist, in repair mode, at `post-restore`.
+In the host's network namespace criu never calls `network-lock`, so "all frozen, nothing dumped" is
+`query-ext-files` (RPC only). `post-dump` can still be refused. On restore all sockets exist, in repair mode,
+at `post-restore`.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ _REAP_SECONDS = 10
 class CriuFailedError(CwError):
     """criu could not {what}.
 
-    Fix: the lines above are criu's; docs/troubleshooting.md lists the frequent ones, and with
-    CW_SNAPSHOT_CRIU_LOG_LEVEL=4 its log tells every step.
+    Fix: the lines above come from criu; docs/troubleshooting.md lists the common ones. Set
+    CW_SNAPSHOT_CRIU_LOG_LEVEL=4 to log every step.
     """
 
     exit_code = ExitCode.ABORTED
 
 
 class CriuDiedError(CwError):
-    """criu ended unexpectedly while it was to {what}.
+    """criu ended unexpectedly while trying to {what}.
 
     Fix: the job may be left with sockets in repair mode, on which it gets EPERM; restore it from
     its last snapshot if it fails.
@@ -51,7 +51,7 @@ class CriuDiedError(CwError):
 
 
 class RestoringCriuDiedError(CriuDiedError):
-    """criu ended unexpectedly while it was to {what}; what it had made was removed.
+    """criu ended unexpectedly while trying to {what}; the partly restored tree was removed.
 
     Fix: restore again; if it happens again, the machine may be short of memory.
     """
@@ -60,9 +60,9 @@ class RestoringCriuDiedError(CriuDiedError):
 
 
 class CriuTimeoutError(CwError):
-    """criu did not get to `{stage}` within {seconds:.1f} s.
+    """criu did not reach `{stage}` within {seconds:.1f} s.
 
-    Fix: criu's log shows where it hangs; `take --max-pause` (setting `max_pause`) allows more.
+    Fix: criu's log shows where it hangs; `take --max-pause` (setting `max_pause`) raises the limit.
     """
 
     exit_code = ExitCode.ABORTED
@@ -74,12 +74,12 @@ class Callback:
 
     stage: str
     pid: int
-    """Pid of the restored root in its own namespace, where criu gives it; else 0."""
+    """Pid of the restored root in its own namespace, if criu reports it; else 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """criu's last word."""
+    """criu's final response."""
 
     success: bool
     errno: int
@@ -90,10 +90,10 @@ class CriuSession:
     """A running `criu swrk`.
 
     :param connection: our end of its socket.
-    :param what: "dump the job" or so, for messages.
+    :param what: an action such as "dump the job", for messages.
     :param log: criu's log, for messages.
-    :param process: the started program, where it is a child of ours.
-    :param death: the error that its death is.
+    :param process: the started program, if it is our child.
+    :param death: the error to raise if criu dies.
     """
 
     def __init__(
@@ -113,11 +113,11 @@ class CriuSession:
         self._death_error = death
         self._ended = False
         self.died = False
-        """It ended without a last word, or had to be killed."""
+        """Whether criu exited without a final response or had to be killed."""
 
     @property
     def pid(self) -> int:
-        """Of the started program, which leads criu's process group."""
+        """The pid of the started program, which leads criu's process group."""
         assert self._process is not None
         return self._process.pid
 
@@ -136,13 +136,13 @@ class CriuSession:
             raise self.death() from error
 
     def death(self) -> CriuDiedError:
-        """The error that its death is; nothing more is said to it."""
+        """Mark criu as dead and return the error to raise. Nothing more is sent to it."""
         self._ended = self.died = True
         return self._death_error(what=self._what, evidence=criu_errors(self._log))
 
     def next(self, stage: str, limit: timedelta) -> Callback | Outcome:
-        """Wait for the next callback or the outcome; `stage` says what is expected, for the
-        message when it does not come in time."""
+        """Wait for the next callback or the outcome. `stage` names the expected one in the timeout
+        message."""
         self._connection.settimeout(max(limit.total_seconds(), 0.001))
         try:
             datagram = self._receive()
@@ -163,18 +163,18 @@ class CriuSession:
         try:
             return self._connection.recv(_DATAGRAM_BYTES)
         except ConnectionResetError:
-            # It has ended without reading all that we said. That is told first, and its last word after it
-            # (unix_release_sock in net/unix/af_unix.c).
+            # criu exited without reading all we sent. The kernel reports that first, then delivers the final
+            # response (unix_release_sock in net/unix/af_unix.c).
             return self._connection.recv(_DATAGRAM_BYTES)
 
     def answer(self, go_on: bool) -> None:
-        """Let criu go on from a callback, or make it give up there."""
+        """Answer a callback: let criu continue, or make it abort."""
         self._send(self._rpc.criu_req(type=self._rpc.NOTIFY, notify_success=go_on))
 
     def until(self, stage: str, limit: timedelta) -> Callback:
-        """Answer callbacks with "go on" until `stage` comes, which is left unanswered.
+        """Accept callbacks until `stage` arrives, and leave that one unanswered.
 
-        :raises CriuFailedError: when criu ends first.
+        :raises CriuFailedError: criu exited first.
         """
         while True:
             event = self.next(stage, limit)
@@ -185,9 +185,9 @@ class CriuSession:
             self.answer(True)
 
     def finish(self, limit: timedelta) -> None:
-        """Answer callbacks with "go on" until the work has succeeded.
+        """Accept callbacks until criu has succeeded.
 
-        :raises CriuFailedError: when it has not.
+        :raises CriuFailedError: criu failed.
         """
         while isinstance(event := self.next("the end", limit), Callback):
             self.answer(True)
@@ -195,7 +195,7 @@ class CriuSession:
             raise self.failure(event)
 
     def give_up(self, limit: timedelta) -> None:
-        """Make criu give up at the callback at which it waits, and wait until it has.
+        """Make criu abort at its current callback, and wait until it has.
 
         :raises CriuDiedError: it died instead.
         """
@@ -204,8 +204,8 @@ class CriuSession:
         no = self._rpc.criu_req(type=self._rpc.NOTIFY, notify_success=False).SerializeToString()
         event: Callback | Outcome | None = None
         while not isinstance(event, Outcome):
-            # Where we were interrupted criu may not have asked yet. It then takes the first answer for that
-            # to its next question, and may have ended when we answer that one.
+            # If we were interrupted, criu may not have called back yet. It then applies our first answer to
+            # its next callback, and may be gone by the time we answer that one.
             with suppress(OSError):
                 self._connection.send(no)
             event = self.next("the end", limit)
@@ -215,8 +215,8 @@ class CriuSession:
         return CriuFailedError(what=self._what, evidence=errors)
 
     def close(self) -> None:
-        """Hang up and reap. A criu that still works sees the end of the connection and gives up
-        by itself, unharmed job included."""
+        """Hang up and reap. If criu is still working, it sees the connection close and aborts without harming
+        the job."""
         self._connection.close()
         if self._process is not None:
             try:
@@ -229,7 +229,7 @@ class CriuSession:
         if self._process is None:
             return
         self.died = True
-        # The group: nsenter forks before it becomes criu.
+        # Kill the group: nsenter forks before it becomes criu.
         with suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
@@ -245,7 +245,7 @@ def start_criu(
 ) -> CriuSession:
     """Start a criu whose command line ends in `swrk` and give it its socket.
 
-    The environment is wholly ours: criu reads CRIU_CONFIG_FILE and HOME otherwise.
+    We replace the whole environment: criu reads CRIU_CONFIG_FILE and HOME otherwise.
     """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
@@ -274,8 +274,8 @@ _ERROR_LINES = 8
 def criu_errors(log: Path) -> list[str]:
     """The lines of criu's log that say what went wrong, without those that never matter.
 
-    The first error over RPC is often such a one: criu complains of a missing CAP_SYS_RESOURCE
-    before it does anything.
+    The first error over RPC is often one of those: criu complains about a missing CAP_SYS_RESOURCE before it
+    does anything.
     """
     try:
         text = log.read_text(errors="replace")

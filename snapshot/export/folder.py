@@ -1,4 +1,4 @@
-"""A tree's images as plain criu restores them, in a folder that needs nothing of ours."""
+"""Exporting a tree's images to a folder that plain criu restores without cw-snapshot."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from cw_snapshot.snapshot.skeleton import (
 
 
 class PlainRestore:
-    """The folder of one tree. The methods are called in their order here.
+    """The folder of one tree. Call the methods in the order they are defined.
 
     :param folder: new, of mode 0700.
     :param metadata: what :func:`cw_snapshot.snapshot.describe.metadata` wrote at the take.
@@ -40,8 +40,8 @@ class PlainRestore:
         self._files = [FileRecord.from_json(record) for record in metadata["files"]]
 
     def file_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
-        """Sinks for criu's images and the files that are carried; `streams` gives the sizes of all that
-        have one. They are to be closed."""
+        """Sinks for criu's images and the files that are carried; `streams` gives the sizes of all that have
+        one. The caller closes them."""
         places = {f.carried: self._folder / CARRIED / carried_name(f) for f in self._files if f.carried}
         for name in streams:
             kind, _, file_name = name.partition("/")
@@ -55,11 +55,11 @@ class PlainRestore:
         return {name: FileSink(path, streams[name]) for name, path in places.items()}
 
     def memory_sink(self, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage:
-        """A sink for the pages of a process. It is to be closed."""
+        """A sink for the pages of a process. The caller closes it."""
         return add_memory(self._folder, ns_pid, data, zeros)
 
     def finish(self, title: str, user: str | None) -> None:
-        """Make the images fit a restore without us, and write how it is done.
+        """Adapt the images for plain criu, and write the restore script and instructions.
 
         :param title: says which job, snapshot and node it is.
         :param user: as in :func:`privileges.owner_of`.

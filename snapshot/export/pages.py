@@ -23,9 +23,9 @@ from cw_snapshot.snapshot.memory.family_images import PE_PRESENT, pagemap_entry,
 
 
 class PagesImage:
-    """The pages image of a process, which takes its pages in any order (a PageSink).
+    """The pages image of a process, which accepts pages in any order (a PageSink).
 
-    :param runs: the pages that it takes, ascending.
+    :param runs: the pages that it accepts, ascending.
     :param offsets: where in the file each run begins.
     """
 
@@ -42,7 +42,7 @@ class PagesImage:
         return self._offsets[run] + address - self._starts[run]
 
     def zero(self, start: int, nbytes: int) -> None:
-        """The file was made of zeros; where they need not be in it they are not listed."""
+        """The file starts out zeroed. Zero pages that it does not need are not listed."""
 
     def close(self) -> None:
         os.close(self._fd)
@@ -97,7 +97,7 @@ def written_zeros(mappings: Sequence[Vma], zeros: Runs) -> Runs:
 
 
 def joined(runs: Runs) -> Runs:
-    """Runs in order, those that touch as one."""
+    """Sort runs and merge adjacent ones."""
     found: list[tuple[int, int]] = []
     for start, size in sorted(runs):
         if found and sum(found[-1]) == start:

@@ -1,5 +1,5 @@
-"""What is written beside a tree's images so that somebody can restore it with criu alone: a script that
-does what a restore of ours does besides, and a page that says what must be there."""
+"""The files that let a user restore a tree with criu alone: a script for the extra steps of our restore, and
+a page that lists the requirements."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from cw_snapshot.snapshot.files.records import FileRecord, leading
 _PERMISSIONS = 0o7777
 
 CARRIED = "carried"
-"""Folder beside the images, of the files whose bytes are in the snapshot."""
+"""The folder, next to the images, that holds the carried files."""
 LOCK = "lock.nft"
 
 _SCRIPT = """\
 #!/bin/sh
 # Restores {title} with criu alone; see RESTORE.md.
 # The job lives as long as this script: SIGTERM, or Ctrl-C, ends both. CRIU names another criu, with options
-# if need be; HOLD a file for which the rebuilt job waits before it goes on.
+# if needed; HOLD names a file that the rebuilt job waits for before it resumes.
 set -eu
 cd "$(dirname "$0")"
 
@@ -43,10 +43,10 @@ fail() {{
 
 [ "$(id -u)" = 0 ] || fail "run it as root"
 criu=${{CRIU:-criu}}
-command -v "${{criu%% *}}" >/dev/null || fail "there is no ${{criu%% *}}: RESTORE.md tells how to get it"
+command -v "${{criu%% *}}" >/dev/null || fail "there is no ${{criu%% *}}: RESTORE.md explains how to get it"
 case "${{HOLD:-/}}" in /*) ;; *) fail "HOLD must be a path that begins with /" ;; esac
-[ -z "${{HOLD:-}}" ] || [ ! -e "$HOLD" ] || fail "$HOLD exists already; the job would not wait"
-# criu would take away sockets of a job that runs. It holds the lock, too.
+[ -z "${{HOLD:-}}" ] || [ ! -e "$HOLD" ] || fail "$HOLD already exists; the job would not wait"
+# criu would steal the sockets of a running job. It holds the lock, too.
 exec 8>running
 flock --nonblock 8 || fail "the job that was restored here runs still"
 rm -f rebuilt
@@ -67,7 +67,7 @@ trusted() {{
 
 # unchanged COPY FILE: what the snapshot carries must be as it was, or gone.
 unchanged() {{
-    [ ! -e "$2" ] || cmp -s -- "$1" "$2" || fail "$2 is not as it was; move it away, then it is made anew"
+    [ ! -e "$2" ] || cmp -s -- "$1" "$2" || fail "$2 is not as it was; move it away, and it will be recreated"
 }}
 
 # folder MODE OWNER PATH: a temporary folder of the job is made if it is gone.
@@ -90,7 +90,7 @@ there() {{
 {files}
 {lock}
 # In a pid namespace of its own the job's pids are free; criu is its first process and ends when the
-# job has ended. It begins above the job's pids.
+# job has ended. Its own pids start above the job's pids.
 status=0
 exec 9<&0  # else a command in the background reads nothing
 unshare --pid --mount --ipc --fork --kill-child --mount-proc \\
@@ -113,26 +113,26 @@ _OPTIONS = (
     "--link-remap",
     "--manage-cgroups=ignore",
 )
-"""As in `dump_options.restore_options`."""
+"""As in `criu.options.restore_options`."""
 
 _PAGE = """\
 # {title}
 
-The images of criu {criu} are in this folder, with all memory in them. Whoever can read them reads the job's
-keys, tokens and data. Whoever can write them runs code as root when they are restored.
+The images of criu {criu} are in this folder, with all memory in them. Read access exposes the job's
+keys, tokens and data. Anyone who can write them can run code as root during a restore.
 
     ./restore.sh
 
-as root brings the job back, without cw-snapshot. The script lives as long as the job, and ends it when it is
+as root restores the job without cw-snapshot. The script lives as long as the job, and kills it when it is
 interrupted or gets a SIGTERM; `setsid ./restore.sh &` leaves both in the background.
 
-It needs util-linux{nft}, and criu {criu} or newer. Where the distribution's is older,
-`scripts/criu-bundle /opt/criu` of cw-snapshot's sources unpacks one, and `CRIU=/opt/criu/criu` names it.
-Further needed:
+It needs util-linux{nft}, and criu {criu} or newer. If your distribution's criu is older,
+`scripts/criu-bundle /opt/criu` in cw-snapshot's sources unpacks one, and `CRIU=/opt/criu/criu` names it.
+You also need:
 
 
-- no other copy of the job that runs: both would write to the same files;
-- a processor with the instructions of the one it was taken on, kernel {kernel} or one like it;
+- no other running copy of the job: both would write to the same files;
+- a CPU with the instructions of the one it was taken on, kernel {kernel} or one like it;
 - the programs, libraries and data that the job had open, {files} files, at the same paths with the same
   content. criu compares sizes and, of libraries, build-ids, and names in `restore.log` what differs. It does
   not compare the content of data;
@@ -142,18 +142,18 @@ Further needed:
 
 @dataclass(frozen=True, slots=True)
 class PlainTree:
-    """What script and page are made of."""
+    """The inputs for the script and the page."""
 
     title: str
     """Which job, snapshot and node it is."""
     metadata: Mapping[str, Any]
-    """Of the tree, as :func:`cw_snapshot.snapshot.describe.metadata` wrote it."""
+    """The tree's metadata, as :func:`cw_snapshot.snapshot.describe.metadata` wrote it."""
     files: Sequence[FileRecord]
     pipes: Mapping[str, int]
     """Pipes to the outside, and the descriptor that each was."""
     pid_floor: int
     table: str
-    """The nft table that keeps its connections silent until they are all there; empty without any."""
+    """The nft table that keeps its connections silent until all exist; empty if it has none."""
     owner: int
     """Uid of the job's recorded owner."""
     privileges: Sequence[str]
@@ -204,7 +204,7 @@ def _file_lines(tree: PlainTree) -> list[str]:
 
 
 def carried_name(record: FileRecord) -> str:
-    """What the copy of a carried file is called beside the images."""
+    """The name of a carried file's copy next to the images."""
     return record.carried.replace("/", "-")
 
 
@@ -224,7 +224,7 @@ def page(tree: PlainTree) -> bytes:
             "\nIt has connections to other nodes. They come back if all nodes are restored together:\n"
             "\n    HOLD=/tmp/go ./restore.sh\n"
             "\non each, and when every folder has a file `rebuilt`, `touch /tmp/go` on all of them.\n"
-            "Connections to what is not restored are reset."
+            "Connections to anything else are reset."
         )
     text = _PAGE.format(
         title=tree.title,

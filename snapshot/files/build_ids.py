@@ -1,9 +1,9 @@
-"""GNU build-ids: what a program or a library is, whatever its times say.
+"""GNU build-ids, which identify a program or library regardless of its timestamps.
 
-They are read exactly as criu reads them (criu/files-reg.c, get_build_id), its liberties included: a restore
-compares what it finds with what criu has found at the take. criu looks at the first MiB of a file, takes the
-first note of the right type whoever has written it, and also looks at a note that begins where the segment
-of notes ends: that is where Go's linker leaves it since 1.24.
+We read them exactly as criu does (criu/files-reg.c, get_build_id), quirks included: a restore compares what
+it finds with what criu found at the take. criu reads the first MiB of a file, takes the first note of the
+right type regardless of its owner, and also accepts a note that begins where the note segment ends: that is
+where Go's linker leaves it since 1.24.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _LAYOUTS = {
 
 
 def build_id(path: Path) -> str:
-    """GNU build-id of an ELF file as hex, filled up to whole words as in criu's images; or empty."""
+    """GNU build-id of an ELF file as hex, padded to whole words as in criu's images; or empty."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -55,14 +55,14 @@ def build_id(path: Path) -> str:
 
 
 class _Seen:
-    """The part of an open file that criu would look at."""
+    """The part of an open file that criu would read."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._size = min(os.fstat(fd).st_size, _SEEN_BYTES)
 
     def _read(self, start: int, size: int) -> bytes:
-        """Empty where not all of it is seen."""
+        """Return nothing unless the whole range is visible to criu."""
         if start < 0 or size < 0 or start + size > self._size:
             return b""
         data = os.pread(self._fd, size, start)

@@ -1,6 +1,5 @@
 """Files whose bytes a snapshot carries, because no other node has them or the job is about to change them.
-Holes are left out. :mod:`file_evidence` chooses them.
-"""
+Holes are left out. :mod:`.evidence` chooses them."""
 
 from __future__ import annotations
 
@@ -21,12 +20,12 @@ from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, Descriptor, Mapping
 
 _READ_BYTES = 16 << 20
-"""Between two looks at the clock: 10 ms."""
+"""Bytes read between two deadline checks; takes 10 ms."""
 _ZEROS = bytes(1 << 20)
 
 
 class CarriedBytes:
-    """The bytes of a file in memory of ours, without its holes; a source like those of `spool`.
+    """The bytes of a file in our memory, without its holes; a source like those of `spool`.
 
     :param parts: offset, a multiple of the page size, and bytes of each piece, in order.
     """
@@ -40,7 +39,7 @@ class CarriedBytes:
     def read(cls, path: Path, size: int, in_time: Callable[[], None] = lambda: None) -> CarriedBytes:
         """Read the first `size` bytes of a file.
 
-        :param in_time: called now and then; raises when it takes too long.
+        :param in_time: called periodically; raises when it takes too long.
         """
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # never wait for a lease
         try:
@@ -126,7 +125,7 @@ class InMemory:
     """`fd 3 -> /dev/shm/x` or `mapping /dev/shm/x`."""
     size: int
     stored_bytes: int
-    """What of its size is not holes: what is read."""
+    """Its size without holes, which is how much we read."""
     mapped: bool
 
 

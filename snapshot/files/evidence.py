@@ -2,10 +2,10 @@
 
     at_stop     in the pause: copies what the job could change a moment later
     soon_after  before the pages are stored: copies what will be gone with this machine, samples growing files
-    after_go    at leisure: digests the rest
+    after_go    later: digests the rest
 
 A file's content is known by a copy that the snapshot carries, by its build-id (ELF), by a digest, or only by
-size and time. What is read after the pause counts only if the file did not change meanwhile.
+size and time. Data read after the pause counts only if the file did not change meanwhile.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from cw_snapshot.snapshot.files.records import FileRecord, by_path, is_volatile,
 from cw_snapshot.snapshot.kernel.trusted_paths import Held, hold, look
 
 _FULL_DIGEST_BYTES = 64 << 20
-"""Up to here a file is digested whole; above, in samples."""
+"""Files up to this size are digested whole; larger ones are sampled."""
 _SAMPLES = 64
 _SAMPLE_BYTES = 64 << 10
 _STOPPED_FILE_BYTES = 1 << 20
@@ -40,8 +40,8 @@ _READ_BYTES = 1 << 20
 
 
 class SharedFileMissedError(CwError):
-    """The job mapped {path} between preflight and the stop, too late for its bytes to be carried;
-    the snapshot is lost, the job runs on.
+    """The job mapped {path} between preflight and the stop, too late for its bytes to be carried; the
+    snapshot is lost, but the job keeps running.
 
     Fix: take again.
     """
@@ -50,8 +50,7 @@ class SharedFileMissedError(CwError):
 
 
 class PauseSpentError(CwError):
-    """The pause would become too long with {path}, which is read while the job is stopped; the job
-    runs on.
+    """Reading {path} while the job is stopped would make the pause too long; the job keeps running.
 
     Fix: raise `take --max-pause` (setting `max_pause`), or take with --stop.
     """
@@ -85,17 +84,17 @@ class StopEvidence:
 
     records: list[FileRecord]
     carried: dict[str, CarriedBytes]
-    """Of carried files, by stream name."""
+    """The bytes of the carried files, by stream name."""
 
 
 def carried_at_stop(records: Iterable[FileRecord], in_memory: Collection[int]) -> list[FileRecord]:
-    """The files to copy in the pause: of those that the job can change, all on a tmpfs and small others.
+    """Choose the files to copy in the pause: writable files that are small or on a tmpfs.
 
     :param in_memory: device numbers of the tmpfs.
     """
     written = [r for r in leading(records) if r.writable and r.ino]
     small = [r for r in written if r.dev not in in_memory and r.size <= _STOPPED_FILE_BYTES]
-    small.sort(key=lambda r: (r.append, r.size))  # a restore can do without what was appended to
+    small.sort(key=lambda r: (r.append, r.size))  # a restore can do without appended files
     return [r for r in written if r.dev in in_memory] + _within(small, _STOPPED_TOTAL_BYTES)
 
 
@@ -124,11 +123,11 @@ def at_stop(
     mapped: Collection[str],
     left: Callable[[], timedelta] = _unlimited,
 ) -> StopEvidence:
-    """Look at the files while the job is stopped.
+    """Inspect the files while the job is stopped.
 
-    :param root: the job's file system root as we reach it.
+    :param root: our path to the job's file system root.
     :param mapped: files that were mapped shared and writable just before the stop.
-    :param left: of the pause.
+    :param left: returns the time left in the pause.
     :raises PauseSpentError: reading would make the pause too long.
     """
     groups = by_path(replace(r, mapped=True) if r.path in mapped else r for r in found)
@@ -189,8 +188,8 @@ def soon_after(
     """Read what the job is likely to delete, rename or extend soon.
 
     :param written: ids of files mapped shared and writable at the stop, from the images.
-    :param quiet_before: a mapped file last changed before this time (seconds since 1970) gets no store
-        unnoticed: when the job began, or infinity for a job that never runs again.
+    :param quiet_before: a mapped file last changed before this time (seconds since 1970) can't be written
+        unnoticed. Pass the job's start time, or infinity for a job that never runs again.
     :raises SharedFileMissedError: one on a tmpfs was mapped too late to be carried.
     """
     groups, carried = by_path(evidence.records), dict(evidence.carried)
@@ -218,7 +217,7 @@ def soon_after(
 
 
 def _digest_of_head(record: FileRecord, root: Path, sampled: bool) -> str:
-    """Of what a growing file had at the stop, to tell it from a later file of the same name."""
+    """Digest what a growing file held at the stop, to distinguish it from a later file of the same name."""
     with suppress(OSError), hold(present_name(record, root) or record.path, root) as file:
         if _is_same(record, file):
             return digest(file.path, record.size, sampled=sampled)
@@ -227,7 +226,7 @@ def _digest_of_head(record: FileRecord, root: Path, sampled: bool) -> str:
 
 def present_name(record: FileRecord, root: Path) -> str:
     """The path that the record's inode has now, if it is still in its folder; else empty. Device numbers are
-    not compared: a shared file system has another on each node."""
+    not compared: a shared file system has a different one on each node."""
     with suppress(OSError):
         if look(record.path, root).st_ino == record.ino:
             return record.path

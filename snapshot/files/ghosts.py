@@ -1,8 +1,8 @@
 """Ghosts: deleted files of a job, whose bytes are in criu's images.
 
-criu makes them again beside the deleted name while it restores, and leaves them when it is killed. It names
-them `PATH.cr.ID.ghost` and refuses to use one that exists (criu/files-reg.c, ghost_path and mkreg_ghost);
-where the folder is gone it takes the next one above (trim_last_parent).
+criu recreates them next to the deleted name while it restores, and leaves them behind if it is killed. It
+names them `PATH.cr.ID.ghost` and refuses to use one that exists (criu/files-reg.c, ghost_path and
+mkreg_ghost); if the folder is gone, it uses the nearest ancestor (trim_last_parent).
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ _MAGIC = struct.pack("<II", 0x54564319, 0x52583605)
 def write_image(folder: Path, number: int, file: Path) -> None:
     """Write the image of a ghost (criu/files-reg.c, dump_ghost_file).
 
-    :param number: of the ghost, as its remap entries say.
-    :param file: whose bytes, owner, mode and times it gets.
+    :param number: the ghost's id in its remap entries.
+    :param file: the source of its bytes, owner, mode and times.
     """
     with file.open("rb") as source:
         seen = os.fstat(source.fileno())
@@ -46,7 +46,7 @@ def write_image(folder: Path, number: int, file: Path) -> None:
 
 
 def names(folder: Path) -> list[Path]:
-    """What the ghosts of the images in `folder` are called while criu restores them."""
+    """The names that the ghosts of the images in `folder` have while criu restores them."""
     path = folder / "remap-fpath.img"
     if not path.exists():
         return []
@@ -71,7 +71,7 @@ def _reachable(path: Path) -> Path:
 
 
 def remove(ghosts: Iterable[Path]) -> None:
-    """Remove what was left of a restore; no restore of these images may be under way."""
+    """Remove the ghosts that a restore left behind. No restore of these images may be running."""
     for ghost in ghosts:
-        with suppress(OSError), hold(ghost.parent) as folder:  # not there, as a rule
+        with suppress(OSError), hold(ghost.parent) as folder:  # usually absent
             os.unlink(ghost.name, dir_fd=folder.fd)

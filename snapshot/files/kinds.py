@@ -1,4 +1,4 @@
-"""What a file that a job writes is for, as far as its name and its use tell. Pure.
+"""Classifying the files that a job writes, by name and use. Pure.
 
 The kind decides what a restore may do when the file has changed: a log can continue anywhere, a database
 nowhere. A file that is not recognized is plain, and a restore changes it only when asked to.
@@ -30,7 +30,7 @@ _DRAFT_FOLDER = re.compile(
     rf".{_UNFINISHED}$|[_-]tmp([_-]\d+)?$|^\.?te?mp(-|[_.].*(ckpt|checkpoint|step|epoch))", re.IGNORECASE
 )
 _PRINTED = re.compile(r"(\.(txt|out|output|[oe]?\d*))?")
-"""Suffixes of a stdout that is no data file."""
+"""Suffixes of a stdout that is not a data file."""
 _LOG = re.compile(r"(^|[._-])(log|stdout|stderr)(\.txt|\.\d+)?$|\.err$|\.tfevents\.", re.IGNORECASE)
 
 
@@ -43,7 +43,7 @@ class Kind(Enum):
     DRAFT = auto()
     """Written under a temporary name, to be renamed over a good file: it must be exact to the byte."""
     IN_DRAFT_FOLDER = auto()
-    """The same of its folder: it must also fit the files there that the job has closed."""
+    """Its folder is the draft, so it must also match the files there that the job has closed."""
     DATABASE = auto()
     """Part of a structure that the job also caches in memory, and that may span files it has closed."""
     IDLE_SQLITE = auto()
@@ -53,7 +53,7 @@ class Kind(Enum):
 def kind_of(record: FileRecord, *, paths: Collection[str], outputs: Collection[str], sqlite: bool) -> Kind:
     """The kind of a file, by its leading record.
 
-    :param paths: of all files of the job.
+    :param paths: the paths of all the job's files.
     :param outputs: where the root's stdout and stderr go.
     :param sqlite: it begins with :data:`SQLITE_MAGIC`.
     """

@@ -1,18 +1,18 @@
-"""Files whose name is deleted while they have another one.
+"""Files that are open under a deleted name but still have another name.
 
-glibc makes every named semaphore so (sysdeps/pthread/sem_open.c): it creates sem.XXXXXX, links it to
-sem.NAME and deletes the first name, by which /proc goes on to call it. Programs that replace files
-atomically do the same, and package managers that link their files out of a cache.
+glibc makes every named semaphore this way (sysdeps/pthread/sem_open.c): it creates sem.XXXXXX, links it to
+sem.NAME and deletes the first name, which /proc keeps showing. Programs that replace files atomically do the
+same, as do package managers that link their files out of a cache.
 
-criu would give such a file a link of its own, which is gone when the job goes on. Our library in criu makes
-none and writes down which file it was for (criu_cow_c/links.c). Here the file gets the name that it still
-has in the folder of the deleted one. Where it has none, and the job only reads it, its bytes go along as
-those of a deleted file do.
+criu would give such a file a link of its own, which is gone when the job resumes. Our library in criu makes
+none and records which file it was for (criu_cow_c/links.c). Here the file gets the name that it still has in
+the folder of the deleted one. If it has none and the job only reads it, the snapshot carries its bytes like
+those of a deleted file.
 
-On NFS a deleted file has a name (.nfsXXXX) as long as it is open, by which criu would link it. Its bytes go
-along, too, but are copied in the pause: the job may write it.
+On NFS a deleted file has a name (.nfsXXXX) as long as it is open, by which criu would link it. Its bytes are
+carried too, but are copied in the pause: the job may write it.
 
-The names are looked for before the stop. They are in the file `links` beside the images, a line each:
+We look the names up before the stop and list them in the file `links` next to the images, one per line:
 
     named DEV INO WRITTEN PATH      the name that stays, in JSON; WRITTEN is 1 if the job can change the file
     copied DEV INO SIZE MTIME GHOST its bytes are in criu's image of that ghost
@@ -50,7 +50,7 @@ _DELETED_ON_NFS = re.compile(r"\.nfs[0-9a-f]{24}")
 _FIRST_COPY = 1 << 16
 """criu counts its own ghosts from 1."""
 _MEMORY_PARTS = 4
-"""A copy may have one part in so many of the available memory."""
+"""A copy may use at most the available memory divided by this."""
 
 Identity = tuple[int, int]
 """Device and inode."""
@@ -58,9 +58,9 @@ Identity = tuple[int, int]
 
 class NamelessFileError(CwError):
     """{path} is open and deleted; no other name of the file was found, and its bytes could not be copied. The
-    job runs on.
+    job keeps running.
 
-    Fix: take again: if it stays so, the next take says what to do before it stops the job.
+    Fix: take again. If the problem persists, the next take says what to do before it stops the job.
     """
 
     exit_code = ExitCode.ABORTED
@@ -76,7 +76,7 @@ class LinkedFile:
     where: str
     """`fd 3 -> …` or `mapping …`."""
     path: Path
-    """By which we can open it."""
+    """A path by which we can open it."""
     size: int
     mtime_ns: int
     written: bool
@@ -86,7 +86,7 @@ class LinkedFile:
 
 
 def find(pid: int, descriptors: Sequence[Descriptor], mappings: Sequence[Mapping]) -> list[LinkedFile]:
-    """Those of a living process, each file once."""
+    """Find a living process's linked files, each one once."""
     base = PROC / str(pid)
     found: dict[Identity, LinkedFile] = {}
 
@@ -126,7 +126,7 @@ def _is_deleted(name: str) -> bool:
 
 
 def _is_called(pid: int, name: str, seen: os.stat_result) -> bool:
-    """Whether a file's name really ends so."""
+    """Whether the suffix is really part of the file's name."""
     try:
         now = (PROC / str(pid) / "root" / name.lstrip("/")).stat()
     except OSError:
@@ -137,7 +137,7 @@ def _is_called(pid: int, name: str, seen: os.stat_result) -> bool:
 def other_name(root: Path, deleted: str, identity: Identity) -> str | None:
     """A name that a file has in the folder of its deleted one, absolute as the job sees it.
 
-    :param root: the job's file system root as we reach it.
+    :param root: our path to the job's file system root.
     """
     folder = str(Path(deleted).parent)
     with suppress(OSError), os.scandir(under(root, folder)) as entries:
@@ -161,7 +161,7 @@ def _fits_an_image(name: str) -> bool:
 def findings(
     who: str, pid: int, descriptors: Sequence[Descriptor], mappings: Sequence[Mapping]
 ) -> Iterator[Finding]:
-    """Those of a process that a snapshot can't have as they are."""
+    """Findings about a process's linked files that a snapshot can't capture as they are."""
     root = PROC / str(pid) / "root"
     for one in find(pid, descriptors, mappings):
         if other_name(root, one.deleted, one.identity) is not None:
@@ -196,7 +196,7 @@ def _link_command(root: Path, one: LinkedFile) -> str:
 
 
 def prepare(folder: Path, members: Iterable[Member]) -> None:
-    """Before the stop: find the names that a dump will need, and copy what has none.
+    """Before the stop: find the names that a dump will need, and copy the files that have none.
 
     :param folder: where criu's images will be.
     """
@@ -215,7 +215,7 @@ def prepare(folder: Path, members: Iterable[Member]) -> None:
                 notes.write(_named(identity, name, written=one.written))
             elif not one.written:
                 number += 1
-                with suppress(FileNotFoundError):  # the process has ended, or closed it
+                with suppress(FileNotFoundError):  # the process has exited, or closed it
                     _copy(folder, number, one.path, identity)
                     notes.write(f"copied {device} {inode} {one.size} {one.mtime_ns} {number}\n")
 
@@ -238,7 +238,7 @@ def _named(identity: Identity, name: str, *, written: bool) -> str:
 
 
 class _Notes:
-    """What :func:`prepare` and criu have written down."""
+    """What :func:`prepare` and criu have recorded."""
 
     def __init__(self, folder: Path) -> None:
         self.names: dict[Identity, str] = {}
@@ -262,11 +262,11 @@ class _Notes:
 
 
 def mend(folder: Path, root: Path) -> list[Finding]:
-    """Give the files of criu's links the names that they have, while the job is stopped.
+    """Replace criu's links with the files' remaining names, while the job is stopped.
 
     :param folder: criu's images.
-    :param root: the job's file system root as we reach it.
-    :raises NamelessFileError: one has none within reach.
+    :param root: our path to the job's file system root.
+    :raises NamelessFileError: a file has no reachable name.
     """
     remapped = folder / "remap-fpath.img"
     if not remapped.exists():

@@ -30,7 +30,7 @@ _LOSSES = {
 
 
 def findings(one: ProcessFacts) -> Iterator[Finding]:
-    """Before the take: what is lost whenever it comes. Linux shows EFD_SEMAPHORE since 6.5."""
+    """Before the take: report state that any take would lose. Linux shows EFD_SEMAPHORE since 6.5."""
     for d in one.descriptors:
         if d.target == "anon_inode:[eventfd]" and "semaphore: 1" in procfs.fdinfo(one.member.pid, d.fd):
             yield Finding(
@@ -43,7 +43,8 @@ def findings(one: ProcessFacts) -> Iterator[Finding]:
 
 
 def of_dump(folder: Path) -> list[Finding]:
-    """After the pause: what was lost at the instant of the stop, by criu's images and log in `folder`."""
+    """After the pause: report what was lost at the instant of the stop, from criu's images and log in
+    `folder`."""
     log = (folder / "dump.log").read_text(errors="replace")
     events, datagrams = ({int(n, 16) for n in line.findall(log)} for line in (_EVENTS, _DATAGRAMS))
     files = images.load(folder / "files.img", "fdinfo", "file_entry")

@@ -30,7 +30,7 @@ class OpenedFiles:
         self._folder = folder
         self._records = {record.id: record for record in records}
         self._exposed: dict[int, str] = {}
-        """By id, the paths that a user can change, with root's links resolved."""
+        """The paths that a user can change, by id, with root's links resolved."""
         deleted = images.remapped(folder)
         for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
             if entry.HasField("reg") and not (path := absolute(entry.reg.name)).startswith(KERNEL_S_OWN):
@@ -60,7 +60,7 @@ class OpenedFiles:
     def check(self, pids: Mapping[int, int]) -> None:
         """Compare what the restored tasks hold.
 
-        :param pids: as we see them, by the pids in the images.
+        :param pids: in our pid namespace, by the pids in the images.
         """
         for ns_pid, pid in pids.items() if self._exposed else ():
             if images.has_memory(self._folder, ns_pid):

@@ -1,8 +1,9 @@
-"""Places in the file system that criu needs beside regular files, and what a take writes down of them.
+"""Places in the file system that criu needs besides regular files, and what a take records about them.
 
 criu binds a unix socket where its path says, and opens a FIFO and the folders that the job works in or has
-open, but it makes none of these places. Where a job keeps them in /tmp, /run or /dev/shm, as Python's
-multiprocessing does, the job itself removes them at its end, and a reboot or another machine has none.
+open, but it makes none of these places. If a job keeps them in /tmp, /run or /dev/shm, as Python's
+multiprocessing does, the job itself removes them when it exits. They are also missing after a reboot or on
+another machine.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ _ESTABLISHED = 1
 """include/net/tcp_states.h; such a socket has the name of the one that it was accepted from."""
 _SOCK_DGRAM = 2
 _EXTERNAL = 1
-"""USK_EXTERN (criu/sk-unix.c): of a process outside the job."""
+"""USK_EXTERN (criu/sk-unix.c): belongs to a process outside the job."""
 
 _PRIVATE = 0o700
 _MOST_TEMPORARY = 64
 _COUNTED = 1000
-"""Entries of a folder, after which nobody counts on."""
+"""Stop counting a folder's entries at this number."""
 
 
 class Need(StrEnum):
-    """What a place is to criu."""
+    """Why criu needs a place."""
 
     FOLDER = "folder"
     """The job works in it or has it open."""
@@ -43,12 +44,12 @@ class Need(StrEnum):
     SOCKET = "socket"
     """A unix socket is bound there. criu makes it, and removes an old one (criu/sk-unix.c, unlink_sk)."""
     ABOVE = "above"
-    """A folder in which one of the others is, or a temporary one that the job may only remember."""
+    """A folder that contains one of the others, or a temporary one that the job may only remember."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """One place that has to be there before criu restores."""
+    """One place that must exist before criu restores."""
 
     path: str
     """Absolute, in the job's mount namespace."""
@@ -58,9 +59,9 @@ class Place:
     uid: int = 0
     gid: int = 0
     made: bool = False
-    """The job has made it, or nothing is lost with what was in it."""
+    """The job created it, or losing its contents is harmless."""
     entries: int = 0
-    """What was in a folder and is in no snapshot; counted up to some number."""
+    """The number of a folder's entries that the snapshot lacks, counted up to a limit."""
 
     @property
     def volatile(self) -> bool:
@@ -75,8 +76,8 @@ class Place:
 
 
 def imaged(folder: Path) -> list[Place]:
-    """The places that criu's images in `folder` need, without those of what was deleted: criu makes them for
-    a moment."""
+    """The places that criu's images in `folder` need. Deleted ones are omitted: criu creates them
+    temporarily."""
     deleted = images.remapped(folder)
     found: dict[str, Place] = {}
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
@@ -105,7 +106,7 @@ def temporary(tmpdir: str, root: Path, began: float, uid: int) -> list[Place]:
     """Folders that the job has probably made with mkdtemp or `mktemp -d`, the oldest first.
 
     A program may hold nothing open in one and still count on it, as wandb does. Nothing proves who made a
-    folder, but such names are random: making a stranger's again, empty, disturbs nobody.
+    folder, but such names are random: recreating somebody else's as an empty folder does no harm.
     """
     top, found = os.path.normpath(tmpdir), []
     with suppress(OSError), hold(top, root) as folder:
@@ -118,11 +119,11 @@ def temporary(tmpdir: str, root: Path, began: float, uid: int) -> list[Place]:
 
 
 def read(places: Iterable[Place], root: Path, began: float, files: Sequence[FileRecord]) -> list[Place]:
-    """Places with what the file system tells of them, and the folders in which they and the job's files are.
+    """Add file system facts to the places, and add the folders that contain them and the job's files.
 
-    :param root: the job's file system root as we reach it.
-    :param began: when the job did, in seconds since 1970.
-    :param files: of the job; some are carried in the snapshot.
+    :param root: our path to the job's file system root.
+    :param began: when the job started, in seconds since 1970.
+    :param files: the job's files; some are carried in the snapshot.
     """
     kept = {record.path for record in files if record.carried}
     found = {place.path: place for place in places}
@@ -144,7 +145,7 @@ def _seen(place: Place, root: Path, began: float, kept: Collection[str]) -> Plac
     path = under(root, place.path)
     try:
         now = look(place.path, root)
-    except OSError:  # the job goes on, and may have removed it just now
+    except OSError:  # the running job may have just removed it
         return place
     place = replace(place, mode=stat.S_IMODE(now.st_mode), uid=now.st_uid, gid=now.st_gid)
     if not place.volatile or place.need in (Need.FIFO, Need.SOCKET):
@@ -157,7 +158,7 @@ def _seen(place: Place, root: Path, began: float, kept: Collection[str]) -> Plac
 
 
 def _content(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
-    """What no restore would bring back of a folder: all but sockets, FIFOs and `kept`."""
+    """The entries of a folder that no restore would recreate: all but sockets, FIFOs and `kept`."""
     count = 0
     with suppress(OSError), os.scandir(path) as entries:
         for entry in entries:
@@ -174,7 +175,7 @@ _BIRTH = struct.Struct("=I76xqI")
 
 
 def born(path: Path) -> float | None:
-    """When a file was made, in seconds since 1970; None where the file system does not tell."""
+    """A file's creation time in seconds since 1970; None if the file system does not report it."""
     buffer = ctypes.create_string_buffer(256)
     name = os.fsencode(path)
     if ctypes.CDLL(None).statx(_AT_FDCWD, name, _AT_SYMLINK_NOFOLLOW, _STATX_BTIME, buffer):

@@ -1,7 +1,7 @@
-"""Making again, before a restore, what criu needs in the file system and what went with the job.
+"""Before a restore, recreating the places that criu needs and that vanished with the job.
 
-Only what the job has evidently made itself is made again, and only in places that don't last
-(:data:`file_records.VOLATILE`); anything else that is missing is a refusal, before a task exists.
+We recreate only what the job evidently created itself, and only in volatile locations
+(:data:`.records.VOLATILE`). If anything else is missing, the restore is refused before a task exists.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _KINDS = {
 def decide(place: Place, mode: int | None, *, busy: bool = False) -> tuple[Act, str]:
     """What to do about a place, and why.
 
-    :param mode: what `stat` tells of what is there now; None: nothing is.
+    :param mode: the mode of what is there now; None if nothing is.
     :param busy: somebody listens there.
     """
     is_right, kind = _KINDS[place.need]
@@ -42,9 +42,9 @@ def decide(place: Place, mode: int | None, *, busy: bool = False) -> tuple[Act, 
             return Act.CREATE, f"it is gone{_lost(place)}"
         return Act.REFUSE, f"the {kind} does not exist{_lost(place)}"
     if not is_right(mode):
-        return Act.REFUSE, f"it is no {kind} now"
+        return Act.REFUSE, f"it is not a {kind} now"
     if busy:
-        return Act.REFUSE, "a process that is not of this job listens there; end it"
+        return Act.REFUSE, "a process outside this job listens there; kill it"
     return Act.USE, ""
 
 
@@ -62,7 +62,7 @@ def decide_all(places: Iterable[Place]) -> list[Decision]:
             act, why = decide(place, now.st_mode, busy=place.path in listeners)
             if (
                 place.volatile and place.mode and now.st_uid not in (0, place.uid)
-            ):  # anybody can be first there
+            ):  # anybody could create it first
                 act, why = Act.REFUSE, f"it belongs to uid {now.st_uid}, and belonged to uid {place.uid}"
         except FileNotFoundError:
             act, why = decide(place, None)
@@ -73,14 +73,14 @@ def decide_all(places: Iterable[Place]) -> list[Decision]:
 
 
 def _as_file(place: Place) -> FileRecord:
-    """Places are told to the user, and refused, with the files."""
+    """Places are reported and refused together with the files."""
     return FileRecord(0, place.path, os.O_RDONLY, 0, 0, place.mode, place.uid, place.gid)
 
 
 def make(places: Sequence[Place], decisions: Sequence[Decision], notes: list[str]) -> None:
-    """Make what was decided to be made, with its owner and mode.
+    """Create the places as decided, with their owner and mode.
 
-    :param notes: gets a line for each, at once: the next one may fail.
+    :param notes: receives a line for each place immediately, because the next one may fail.
     """
     decided = {decision.record.path: decision for decision in decisions}
     for place in sorted(places, key=lambda place: place.path):  # folders before what is in them
@@ -93,8 +93,8 @@ def make(places: Sequence[Place], decisions: Sequence[Decision], notes: list[str
 
 
 def forget_modes(folder: Path) -> None:
-    """Have criu take folders and FIFOs with any mode. It would refuse another one (criu/files-reg.c,
-    open_path), as that of `/` is between two machines, and nothing depends on it.
+    """Make criu accept folders and FIFOs with any mode. It would refuse a changed mode (criu/files-reg.c,
+    open_path), such as that of `/` on another machine, although nothing depends on it.
 
     :param folder: criu's images.
     """
@@ -117,7 +117,7 @@ def _make_one(place: Place, parent: int, name: str) -> None:
     try:
         now = os.fstat(made)
         if now.st_uid != os.geteuid() or not (stat.S_ISFIFO(now.st_mode) or os.listdir(made) == []):
-            raise OSError(errno.ESTALE, "it was replaced while it was made", place.path)
+            raise OSError(errno.ESTALE, "it was replaced while it was being created", place.path)
         os.fchown(made, place.uid, place.gid)
         os.fchmod(made, place.mode or 0o700)
     finally:

@@ -13,9 +13,9 @@ from typing import Any
 from cw_snapshot.snapshot.criu import images
 
 VOLATILE = ("/tmp", "/run", "/dev/shm")
-"""What is in these is gone after a reboot, and missing on every other node."""
+"""The contents of these folders are gone after a reboot, and missing on every other node."""
 KERNEL_S_OWN = ("/proc/", "/sys/")
-"""What is read there is made at that moment; criu restores such files itself."""
+"""The kernel generates these files when they are read; criu restores them itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class FileRecord:
     mtime_ns: int = 0
     dev: int = 0
     ino: int = 0
-    """With `dev`: which file it was at the stop; 0 when it was not looked at then."""
+    """With `dev`, identifies the file at the stop; 0 if it was not inspected then."""
     build_id: str = ""
     digest: str = ""
     """BLAKE3 of the first `size` bytes, or empty when the content is not known."""
@@ -99,8 +99,7 @@ def records(folder: Path) -> list[FileRecord]:
 
 
 def directories(folder: Path) -> list[str]:
-    """Directories that the job has open or works in, without deleted ones: criu makes those for a
-    moment."""
+    """Directories that the job has open or works in, without deleted ones: criu creates those temporarily."""
     deleted = images.remapped(folder)
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     found = (e.reg for e in entries if e.HasField("reg") and e.id not in deleted)
@@ -115,7 +114,7 @@ def absolute(name: str | bytes) -> str:
 
 
 def under(root: Path, path: str) -> Path:
-    """A path of the job as we reach it."""
+    """Our path to a file of the job."""
     return root / path.lstrip("/")
 
 
@@ -133,8 +132,8 @@ def by_path(found: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:
 
 
 def lead(group: Sequence[FileRecord]) -> FileRecord:
-    """The record that decides about a file which is open several times: one that writes anywhere,
-    before one that appends, before one that reads."""
+    """The record that decides for a file that is open several times. Random writers rank first, then
+    appenders, then readers."""
     return max(group, key=lambda r: 2 * (r.writable and not r.append) + r.writable)
 
 

@@ -1,7 +1,7 @@
-"""Carrying out what was decided about a job's files, and making criu's images fit.
+"""Applying the decisions about a job's files, and adapting criu's images to them.
 
 The job's user may rename things meanwhile, so every change goes through a descriptor. A new file gets its
-name last: a restore that is killed leaves no half file in the place of a whole one.
+name last: a killed restore never replaces a whole file with a partial one.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class ImageEdit:
 
     name: str | None = None
     any_size: bool = False
-    """Let criu take the file at whatever size and mode it has."""
+    """Let criu accept the file with any size and mode."""
     pos: int | None = None
 
 
@@ -44,8 +44,8 @@ def apply(
 ) -> dict[int, ImageEdit]:
     """Bring the files into the state that was decided.
 
-    :param tag: goes into the names of what is saved beside a file.
-    :param notes: gets a line for each thing done, at once: the next one may fail.
+    :param tag: goes into the names of the backups saved next to a file.
+    :param notes: receives a line for each action immediately, because the next one may fail.
     :returns: what must change in the images, by file id.
     """
     edits: dict[int, ImageEdit] = {}
@@ -63,12 +63,12 @@ def apply(
             end = look(record.path).st_size if record.pos >= record.size else None
             edits[record.id] = ImageEdit(any_size=True, pos=end)
             where = f"at its old offset, {record.pos}" if end is None else f"at its new end, {end}"
-            notes.append(f"kept {record.path}; the job goes on {where}")
+            notes.append(f"kept {record.path}; the job continues {where}")
     return edits
 
 
 def _change(decision: Decision, path: Path, pour: PourFile, tag: str) -> Iterator[str]:
-    """Do what a file needs, and say what that was."""
+    """Make the change that a file needs, and describe it."""
     record = decision.record
     fill = partial(pour if record.carried else partial(_copy_head, decision.source or record.path), record)
     match decision.act:
@@ -89,7 +89,7 @@ def _change(decision: Decision, path: Path, pour: PourFile, tag: str) -> Iterato
                 os.truncate(file.path, record.size)
             yield f"cut {path} back to {record.size} bytes, the tail is in {saved}"
         case Act.REWRITE:
-            # A new file: a stranger that has the old one mapped must not see it change.
+            # A new file: another process that has the old one mapped must not see it change.
             saved = _unused(path, f".cw-{tag}")
             _create_as_it_was(path, record, fill, aside=saved.name)
             yield f"rewrote {path}, its former content is in {saved}"
@@ -101,7 +101,7 @@ def _change(decision: Decision, path: Path, pour: PourFile, tag: str) -> Iterato
 
 
 def _unused(beside: Path, suffix: str) -> Path:
-    """A name with a suffix, and a number when there is such a file: nothing saved is overwritten."""
+    """Add a suffix to the name, plus a number if that exists, so that no backup is overwritten."""
     path = beside.with_name(os.fsdecode(os.fsencode(beside.name)[:_LONGEST_STEM]) + suffix)
     number, found = 1, path
     while os.path.lexists(found):
@@ -112,7 +112,7 @@ def _unused(beside: Path, suffix: str) -> Path:
 
 @contextmanager
 def _regular(path: str, record: FileRecord, inode: int = 0) -> Iterator[Held]:
-    """Hold a file of the record's owner; with `inode`, the very one that was decided about."""
+    """Hold a file of the record's owner; with `inode`, exactly the one that the decision covers."""
     with hold(path) as file:
         now = file.stat
         if not stat.S_ISREG(now.st_mode) or foreign(record, now) or inode not in (0, now.st_ino):

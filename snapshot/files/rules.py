@@ -1,9 +1,9 @@
 """What a restore does with each file of the job: pure decisions.
 
 A file must be what it was at the snapshot, or the restore is refused before a task exists, unless the user
-chose what to do. Three exceptions: a file opened for appending keeps its later lines, a missing file is made
-again where its bytes can be had, and a log may begin anew. No choice lets a job continue on a database or a
-half-written file that does not fit its memory, and a refusal recommends only what loses no byte.
+chose what to do. Three exceptions: a file opened for appending keeps its later lines, a missing file is
+recreated if its bytes are available, and a log may start over. No choice lets a job continue on a database or
+a half-written file that does not fit its memory, and a refusal recommends only choices that lose no data.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ _KINDS = {
 
 
 class FilePolicy(Enum):
-    """What to do with a writable file that is not what it was (`--files`)."""
+    """What to do with a writable file that has changed (`--files`)."""
 
     REFUSE = "refuse"
     REWIND = "rewind"
-    """Cut it back to the snapshot; what is cut off is saved beside it."""
+    """Truncate it to its size at the snapshot, and save the tail next to it."""
     KEEP = "keep"
-    """Leave it as it is now; a sequential writer goes on at its new end."""
+    """Leave it as it is now; a sequential writer continues at its new end."""
     REDIRECT = "redirect"
     """Give the job a copy, as of the snapshot, in another folder."""
 
@@ -46,11 +46,11 @@ class Act(Enum):
     APPEND = "append"
     """Used as it is, whatever its size."""
     CREATE = "create"
-    """Made anew from the bytes in the snapshot, or from the file that it was renamed to."""
+    """Recreated from the bytes in the snapshot, or from the file that it was renamed to."""
     CREATE_EMPTY = "create-empty"
     REWIND = "rewind"
     REWRITE = "rewrite"
-    """Replaced by a new file with the bytes in the snapshot; the present one gets another name."""
+    """Replaced by a new file with the bytes in the snapshot; the current one is renamed."""
     KEEP = "keep"
     REDIRECT = "redirect"
     REFUSE = "refuse"
@@ -75,12 +75,12 @@ class FileNow:
     mtime_ns: int = 0
     build_id: str = ""
     same_prefix: bool | None = None
-    """Whether the first bytes, as many as the snapshot knows of, are the same; None = unknown."""
+    """Whether the file still starts with the bytes that the snapshot knows; None if unknown."""
     sqlite: bool = False
     renamed_to: str = ""
-    """Of a missing file: the path of its inode now, if that still begins as the snapshot knows it."""
+    """For a missing file: its inode's current path, if it still starts with the snapshot's bytes."""
     folder_gone: bool = False
-    """Of a missing file: so is its folder, which was no temporary one."""
+    """For a missing file: its folder is missing too, and was not a temporary one."""
     folder_newer: bool = False
     """Its folder was made after the snapshot's file was last written, so it is another folder."""
     obstacle: str = ""
@@ -89,10 +89,10 @@ class FileNow:
 
     @property
     def other_kind(self) -> str:
-        """What stands there instead of a regular file; else empty."""
+        """What is there instead of a regular file; else empty."""
         if not self.exists or stat.S_ISREG(self.mode):
             return ""
-        return _KINDS.get(stat.S_IFMT(self.mode), "something that is no file")
+        return _KINDS.get(stat.S_IFMT(self.mode), "something that is not a file")
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,9 +105,9 @@ class Decision:
     unproven: bool = False
     """The bytes before the snapshot's end could not be compared."""
     source: str = ""
-    """The file whose first bytes it is made from, where the snapshot has none."""
+    """The file whose first bytes it is created from, if the snapshot has no copy."""
     inode: int = 0
-    """Of the file that was looked at; 0 where there was none."""
+    """The inode of the inspected file; 0 if there was none."""
 
     @property
     def creates(self) -> bool:
@@ -149,7 +149,7 @@ def _other_mode(record: FileRecord, now: FileNow) -> str:
 
 
 def _difference(record: FileRecord, now: FileNow) -> str:
-    """Why a file can't be taken for the one of the snapshot; empty when it can."""
+    """How a file differs from the one in the snapshot; empty if it can stand in for it."""
     if why := _other_mode(record, now):
         return why
     if now.size > record.size:
@@ -173,8 +173,8 @@ def _unknown(record: FileRecord) -> str:
         return "it was replaced or written to since, and its content at the snapshot is not known"
     seconds = f"{record.mtime_ns // 10**9}.{record.mtime_ns % 10**9:09}"
     return (
-        "it has other times, and only samples of its content are known, which agree; "
-        f"if it is the same, set its time back: touch -d @{seconds} {shlex.quote(record.path)}"
+        "its timestamps differ, and only samples of its content are known, which match; if it is the same,"
+        f" set its time back: touch -d @{seconds} {shlex.quote(record.path)}"
     )
 
 
@@ -185,7 +185,7 @@ def _begin_anew(record: FileRecord) -> Decision:
 def _missing(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind) -> Decision:
     if kind is Kind.LOG and (now.renamed_to or now.folder_gone or not record.carried):
         if policy is FilePolicy.REFUSE and (now.folder_gone or not record.append):
-            return Decision(record, Act.REFUSE, "it does not exist; `--files rewind` begins this log anew")
+            return Decision(record, Act.REFUSE, "it does not exist; `--files rewind` starts this log over")
         return _begin_anew(record)
     if now.folder_gone:
         return Decision(record, Act.REFUSE, "it does not exist, and neither does its folder")
@@ -206,7 +206,7 @@ def _changed(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind, w
     if policy is FilePolicy.KEEP and kind not in (Kind.DATABASE, *_DRAFTS):
         return Decision(record, Act.KEEP, why)
     if kind in (Kind.DATABASE, Kind.IDLE_SQLITE):
-        why += "; it belongs to a database, which no longer fits the job's memory: start the job anew"
+        why += "; it belongs to a database, which no longer fits the job's memory: restart the job"
         return Decision(record, Act.REFUSE, f"{why}, and take it with --stop next time")
     rewound = _rewind(record, now, kind, why)
     if policy is FilePolicy.REFUSE and rewound.act is not Act.REFUSE:
@@ -218,7 +218,7 @@ def _rewind(record: FileRecord, now: FileNow, kind: Kind, why: str) -> Decision:
     if kind is Kind.IN_DRAFT_FOLDER and (now.folder_newer or now.inode != record.ino or not now.same_prefix):
         return Decision(record, Act.REFUSE, f"{why}; {_OTHER_FOLDER}")
     sure = now.same_prefix or not (record.carried or kind in _DRAFTS)
-    # Cutting a mapped file would reach into the mappings of strangers.
+    # Truncating a mapped file would affect other processes' mappings.
     if _only_grew(record, now) and sure and not (record.carried and record.mapped):
         return Decision(record, Act.REWIND, why, unproven=now.same_prefix is None)
     if kind is Kind.LOG:  # rotated

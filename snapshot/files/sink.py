@@ -10,9 +10,9 @@ from cw_snapshot.snapshot.kernel.vm_io import MOST_PARTS, Buffer, Piece
 
 
 class FileSink:
-    """A file that takes the bytes of a stream, in any order (a PageSink).
+    """A file that accepts the bytes of a stream, in any order (a PageSink).
 
-    :param target: the path of a new file, or the descriptor of an empty one, which stays the caller's.
+    :param target: the path of a new file, or the descriptor of an empty one, which the caller still owns.
     """
 
     def __init__(self, target: Path | int, size: int) -> None:
@@ -23,7 +23,7 @@ class FileSink:
 
     def write(self, pieces: Sequence[Piece]) -> None:
         start, data = pieces[-1]
-        if start + len(data) > self._size:  # the last page of a file is filled up with zeros
+        if start + len(data) > self._size:  # the last page of a file is padded with zeros
             pieces = [*pieces[:-1], (start, memoryview(data)[: self._size - start])]
         write_pieces(self._fd, pieces)
 
@@ -35,8 +35,8 @@ class FileSink:
 
 
 def write_pieces(descriptor: int, pieces: Sequence[Piece]) -> None:
-    """Write pieces, which ascend, at their offsets: in as few calls as that takes, for two threads that write
-    to one file wait for each other at each."""
+    """Write ascending pieces at their offsets. Uses as few calls as possible, because two threads that write
+    to one file contend on every call."""
     begin = end = 0
     parts: list[Buffer] = []
     for offset, data in pieces:
@@ -51,7 +51,7 @@ def write_pieces(descriptor: int, pieces: Sequence[Piece]) -> None:
 
 
 def write_parts(descriptor: int, offset: int, parts: Sequence[Buffer]) -> None:
-    """Write `parts`, one behind the other, from `offset` on."""
+    """Write `parts` consecutively, starting at `offset`."""
     left = [memoryview(part) for part in parts]
     first = 0
     while first < len(left):

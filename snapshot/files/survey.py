@@ -1,4 +1,4 @@
-"""Looking at a job's files before a restore, and deciding about each. Nothing is changed."""
+"""Inspecting a job's files before a restore, and deciding about each. Nothing is changed."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class FilesDifferError(CwError):
 def observe(record: FileRecord, root: Path = ROOT) -> FileNow:
     """A file of the job as it is found now.
 
-    :param root: the job's file system root as we reach it.
+    :param root: our path to the job's file system root.
     """
     now = _observe(record, root)
     if record.sequential and (made := born(under(root, record.path).parent)):
@@ -66,7 +66,7 @@ def _found(record: FileRecord, file: Held) -> FileNow:
 
 
 def foreign(record: FileRecord, now: os.stat_result) -> str:
-    """Why root must not give the job this file in the place of a record's; else empty."""
+    """Why root must not give the job this file instead of the recorded one; empty if it may."""
     if not record.ino or (not record.writable and now.st_mode & stat.S_IROTH):
         return ""  # nothing to compare with, or nothing to gain
     fresh_log = record.sequential and (now.st_uid, now.st_size, now.st_nlink) == (0, 0, 1)  # by logrotate
@@ -90,7 +90,7 @@ def same_prefix(record: FileRecord, file: Held) -> bool | None:
         return True
     if digest(file.path, record.size, sampled=record.sampled) != record.digest:
         return False
-    return None if record.sampled else True  # samples prove a difference, not that there is none
+    return None if record.sampled else True  # samples can only prove a difference
 
 
 def _renamed_to(record: FileRecord, root: Path) -> str:
@@ -108,7 +108,7 @@ def _folder_gone(path: str) -> bool:
 
 
 def outputs_of(stdio: Mapping[str, str]) -> set[str]:
-    """Where stdout and stderr go, of the link texts of descriptors 0, 1 and 2."""
+    """Where stdout and stderr go, from the link texts of descriptors 0, 1 and 2."""
     return {target for fd, target in stdio.items() if fd != "0"}
 
 
@@ -158,6 +158,6 @@ def redirected(record: FileRecord, folder: Path) -> Path:
 
 
 def refuse_if_needed(decisions: Sequence[Decision]) -> None:
-    """Raise :class:`FilesDifferError` with one line for every file that stands in the way."""
+    """Raise :class:`FilesDifferError` with one line forevery file that blocks the restore."""
     if lines := sorted({f"{d.record.path}: {d.why}" for d in decisions if d.act is Act.REFUSE}):
         raise FilesDifferError(count=len(lines), evidence=lines)

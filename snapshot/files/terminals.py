@@ -22,7 +22,7 @@ above the lowest free one (criu/tty.c, __pty_open_ptmx_index)."""
 
 
 def findings(facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
-    """Refusals about terminals that a restore could not make again."""
+    """Refusals about terminals that a restore could not recreate."""
     own = {
         f"/dev/pts/{number}"
         for one in facts
@@ -48,7 +48,7 @@ def findings(facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
                 Severity.REFUSAL,
                 "the job is attached to a terminal outside of it, which won't exist at restore",
                 f"{one.who} -> {min(outside)}",
-                "detach from the job's tmux or screen, or end the process that holds this terminal"
+                "detach from the job's tmux or screen, or kill the process that holds this terminal"
                 if own
                 else "start it with `cw-snapshot run`, or with `setsid` and its output in files",
             )
@@ -71,10 +71,10 @@ def _controlling(pid: int) -> str:
 
 
 def new_numbers(own: Collection[int], taken: Collection[int]) -> dict[int, int]:
-    """Other numbers for those of the terminals `own` that criu could not get while `taken` are in use."""
+    """Choose new numbers for the terminals in `own` that criu could not get while `taken` are in use."""
     lowest = next(number for number in count() if number not in taken)
     free = {number for number in range(lowest, lowest + _REACH) if number not in taken}
-    # From the top: whoever opens a terminal meanwhile gets the lowest.
+    # Start at the top: a terminal opened meanwhile gets the lowest number.
     return dict(zip(sorted(set(own) - free), sorted(free - set(own), reverse=True), strict=False))
 
 

@@ -1,4 +1,4 @@
-"""Timer descriptors in criu's images: those that criu would restore as another timer."""
+"""Repairing the timer descriptors in criu's images that criu would restore incorrectly."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _ABSOLUTE, _CANCEL_ON_SET = 1, 2
 
 
 def mend(folder: Path) -> list[Finding]:
-    """Have every timerfd restored as it was. Images that are right stay as they are."""
+    """Make every timerfd restore as it was. Correct images are left unchanged."""
     path = folder / "files.img"
     entries = images.load(path, "fdinfo", "file_entry")
     mended = [mend_timer(entry.tfd) for entry in entries if entry.HasField("tfd")]
@@ -23,17 +23,16 @@ def mend(folder: Path) -> list[Finding]:
 
 
 def mend_timer(timer: Any) -> bool:
-    """Put one `timerfd_entry` right; whether it was wrong.
+    """Repair one `timerfd_entry` and return whether it was wrong.
 
-    A periodic timer that has expired and was not read looks disarmed: criu would restore it so, and it
-    would never fire again. It is armed for its next period, with the ticks that wait to be read. The library
-    inside criu has it running before criu looks (criu_cow_c/timers.c); what is left are periods shorter than
-    the time between the two, and snapshots from before it did so.
+    A periodic timer that has expired and was not read looks disarmed: criu would restore it that way, and it
+    would never fire again. We arm it for its next period and keep the unread ticks. Our library in criu
+    rearms it before criu reads it (criu_cow_c/timers.c). That leaves periods shorter than the gap between
+    those two steps, and older snapshots.
 
-    The time of a timer that was set to a point in time is given as what is left of it (fs/timerfd.c,
-    timerfd_show). criu adds the whole seconds of the clock to that (criu/pie/restorer.c, timerfd_arm): it
-    would fire up to a second early, and once more if it had fired. Only a timer that is also to end when
-    somebody sets the clock has to stay one.
+    For an absolute timer, the kernel reports the remaining time (fs/timerfd.c, timerfd_show). criu adds the
+    whole seconds of the clock to that (criu/pie/restorer.c, timerfd_arm): it would fire up to a second early,
+    and once more if it had fired. Only a timer that is cancelled when the clock is set must stay absolute.
     """
     left, period = (timer.vsec, timer.vnsec), (timer.isec, timer.insec)
     unread = timer.ticks > 0 and not any(left) and any(period)

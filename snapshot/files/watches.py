@@ -39,7 +39,7 @@ _MINOR_BITS = 20
 _IRMAP_CACHE_MAGIC = 0x57004059
 """criu/include/magic.h."""
 _SEARCHED = 100_000
-"""Names looked at below one folder before the search gives up."""
+"""How many names the search checks below one folder before it stops."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,10 +180,10 @@ def prepare(folder: Path, members: Iterable[Member]) -> None:
 
 
 def replace_gone(folder: Path) -> list[str]:
-    """Before a restore: point each watch whose file is gone at a stand-in, or criu would give up.
+    """Before a restore: point each watch whose file is gone at a stand-in, or criu would fail.
 
-    The stand-ins are deleted with `folder` when the job runs. So the kernel tells it what it would have told
-    it of the real file: IN_DELETE_SELF and IN_IGNORED.
+    The stand-ins are deleted with `folder` when the job runs. So the kernel sends the job the events it would
+    have sent for the real file: IN_DELETE_SELF and IN_IGNORED.
 
     :returns: notes for the user.
     """
@@ -200,7 +200,7 @@ def replace_gone(folder: Path) -> list[str]:
     if not paths:
         return []
     more = f" and {len(paths) - 1} more" if paths[1:] else ""
-    return [f"the job watched {paths[0]}{more}, gone by now: inotify reports that to it as a deletion"]
+    return [f"the job watched {paths[0]}{more}, now gone: inotify reports that to it as a deletion"]
 
 
 def _exists(entry: Any) -> bool:

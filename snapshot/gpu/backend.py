@@ -1,6 +1,6 @@
-"""What takes and restores know of a vendor's GPUs and driver, and the vendors that can't do it.
+"""The interface to a vendor's GPUs and driver, and the backends that can't checkpoint.
 
-The one that can is in gpu_cuda.py.
+The one that can is in cuda.py.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:  # preflight names what is refused in the words of a backend
 
 
 class GpuStepFailedError(CwError):
-    """The GPU state of the job could not be taken, and the job runs on: the step "{step}" failed.
+    """The GPU state of the job could not be taken, and the job keeps running: the step "{step}" failed.
 
     Fix: see the driver's answers; docs/gpu.md says what it can't do.
     """
@@ -30,9 +30,9 @@ class GpuStepFailedError(CwError):
 
 
 class GpuLostError(CwError):
-    """The GPU state of the job could not be brought back; its processes will crash or wait for ever.
+    """The GPU state of the job could not be brought back; its processes will crash or hang.
 
-    Fix: end the job, and restore it from its last snapshot.
+    Fix: kill the job and restore it from its last snapshot.
     """
 
     exit_code = ExitCode.HARMED
@@ -48,32 +48,32 @@ class GpuWaitsError(CwError):
 
 
 class Needs(Enum):
-    """What is wanted of a driver."""
+    """What we need a driver to support."""
 
     CHECKPOINTS = "its GPUs"
-    """Processes can be taken, and go on with the same GPUs."""
+    """Processes can be taken and resume on the same GPUs."""
     OTHER_GPUS = "other GPUs than it had"
-    """They can go on with others."""
+    """Processes can resume on other GPUs."""
 
 
 class GpuBackend(ABC):
-    """A vendor's driver. An instance is its hold on the GPU side of some processes of one node, one or many.
+    """A vendor's driver. An instance controls the GPU state of one or more processes on one node.
 
-    A process is `running`, `locked` or `checkpointed`. The methods from `prepare` to `unlock` each bring all
-    processes to the next state, at the same time: one after the other, ranks that wait for each other would
-    never get there. They return when all have arrived, and fail when the driver refuses, crashes or has not
+    A process is `running`, `locked` or `checkpointed`. The methods from `prepare` to `unlock` each move all
+    processes to the next state concurrently. Moving them one at a time would deadlock ranks that wait for
+    each other. They return when all have arrived, and fail when the driver refuses, crashes or has not
     answered after `limit` of wall-clock time. Then some processes may have arrived, and `unlock` is next.
 
-    The driver works in the processes themselves: it is asked nothing while one is stopped by a signal, for no
-    answer would come. When we die, the processes are brought back without us.
+    The driver runs inside the processes, so we never call it while one is stopped by a signal: it would not
+    answer. If we die, the processes are restored without us.
 
-    :param pids: as we see them; `PID:THREAD` where the driver's thread is known, which a stopped process
-        can't tell.
-    :param log: file that tells what was done after our death.
+    :param pids: in our pid namespace; `PID:THREAD` if the driver's thread is known. A stopped process can't
+        report it.
+    :param log: file that records what was done after we died.
     """
 
     devices: ClassVar[tuple[str, ...]]
-    """How the paths of its device files begin."""
+    """Path prefixes of its device files."""
 
     def __init__(self, pids: Sequence[int | str], log: Path) -> None:
         self.pids = pids
@@ -87,74 +87,75 @@ class GpuBackend(ABC):
     @classmethod
     @abstractmethod
     def lacking(cls, needs: Needs) -> tuple[str, str]:
-        """What this machine's driver lacks for it, and the fix; empty texts when it can do it."""
+        """What this machine's driver lacks, and the fix; empty strings if it lacks nothing."""
 
     @classmethod
     @abstractmethod
     def inventory(cls) -> list[Gpu]:
         """The GPUs of this machine and their memory.
 
-        :raises NoInventoryError: nobody can tell.
+        :raises NoInventoryError: the GPUs can't be queried.
         """
 
     def prepare(self, limit: timedelta) -> None:
-        """The driver works in all processes, they run, and nobody else holds them. They go on.
+        """Check that every process runs, has a working driver and is held by nobody else. They keep running.
 
-        :raises GpuStepFailedError: as the others do.
+        :raises GpuStepFailedError: the step failed; the other steps raise it too.
         """
         self._step("prepare", limit)
 
     def lock(self, limit: timedelta) -> None:
-        """Queued GPU work gets done, and further calls wait."""
+        """Finish queued GPU work and block further calls."""
         self._step("lock", limit)
 
     def checkpoint(self, limit: timedelta) -> None:
-        """GPU memory is in the processes' host memory, and no device is open. Their threads are held."""
+        """Move GPU memory to the processes' host memory, close the devices and hold the threads."""
         self._step("checkpoint", limit)
 
     def open(self, limit: timedelta) -> None:
-        """After the SIGSTOP: the threads are let go, into that stop."""
+        """After the SIGSTOP: release the threads into that stop."""
         self._step("open", limit)
 
     def close(self, limit: timedelta) -> None:
-        """In the place of the SIGCONT: the threads are held, and the driver can work again."""
+        """Instead of the SIGCONT: hold the threads and let the driver work again."""
         self._step("close", limit)
 
     def restore(self, limit: timedelta) -> None:
-        """GPU memory is back at its addresses. Calls wait, and the threads are held."""
+        """Restore GPU memory at its old addresses. Calls stay blocked and threads stay held."""
         self._step("restore", limit)
 
     @abstractmethod
     def unlock(self, limit: timedelta) -> None:
-        """Calls and threads go on. From any state: what is still in host memory goes back first.
+        """Resume calls and threads, from any state. GPU memory still on the host is restored first.
 
-        :param limit: time in which somebody else has stopped a process does not count, but it is told.
-        :raises GpuWaitsError: one has been stopped for so long. See :meth:`leave`.
-        :raises GpuLostError: one could not be brought back. It stays held until :meth:`end`.
+        :param limit: excludes time during which somebody else has stopped a process, but such a stop is
+            reported.
+        :raises GpuWaitsError: one has been stopped for that long. See :meth:`leave`.
+        :raises GpuLostError: one could not be restored. It stays held until :meth:`end`.
         """
 
     @abstractmethod
     def state(self) -> Mapping[int, str]:
-        """How each process was after the last step."""
+        """The state of each process after the last step."""
 
     @abstractmethod
     def for_restore(self) -> list[dict[str, int]]:
-        """Of each living process its `pid` and the driver's `thread`, as it sees them itself."""
+        """Each living process's `pid` and driver `thread`, as the process itself sees them."""
 
     @abstractmethod
     def guarded_by(self, pid: int) -> None:
-        """Before the SIGSTOP: should we die, that guard leaves these processes stopped, and they are brought
-        back when it has ended."""
+        """Call before the SIGSTOP. If we die, that guard leaves these processes stopped, and they are
+        restored after it exits."""
 
     @abstractmethod
     def leave(self) -> None:
-        """The processes are brought back when they go on, without us."""
+        """Leave the processes to be restored without us when they resume."""
 
     @abstractmethod
     def end(self, *, done: bool = True) -> None:
-        """Give up the hold.
+        """Release the processes.
 
-        :param done: nothing is left to bring back; else that is done first, or what is half made is killed.
+        :param done: nothing is left to restore. Otherwise they are restored first, or killed if half made.
         """
 
     @abstractmethod
@@ -163,7 +164,7 @@ class GpuBackend(ABC):
 
 
 class NoGpu(GpuBackend):
-    """Of processes that use no GPU: no step has anything to do."""
+    """The backend for processes that use no GPU. Every step is a no-op."""
 
     devices: ClassVar[tuple[str, ...]] = ()
 
@@ -201,7 +202,7 @@ class NoGpu(GpuBackend):
 
 
 class AmdBackend(NoGpu):
-    """AMD's GPUs, which can't be taken: the first step refuses, and so no other has anything to do.
+    """AMD's GPUs, which can't be taken: the first step refuses, and the others are no-ops.
 
     Sources: criu's plugins/amdgpu, and AMDKFD_IOC_CRIU_OP in linux/kfd_ioctl.h.
     """

@@ -1,6 +1,7 @@
-"""NVIDIA's GPUs, by cw-gpu (docs/internals/gpu.md): driver calls may hang or crash, and it outlives us.
+"""NVIDIA GPUs, driven through cw-gpu (docs/internals/gpu.md). It isolates driver calls, which may hang or
+crash, and it outlives us.
 
-When we die, it brings the processes back by itself.
+If we die, it restores the processes by itself.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.native import program
 
 _SINCE = {Needs.CHECKPOINTS: (12080, 570), Needs.OTHER_GPUS: (13000, 580)}
-"""The CUDA version that first can do it, and the number of that driver release."""
+"""The first CUDA version with each feature, and the matching driver release."""
 _LOOK = timedelta(seconds=60)
 _DIED = "cw-gpu has died"
 _WAY_BACK = ("close", "restore", "back")
 
 
 def describe(process: Mapping[str, Any]) -> str:
-    """What the driver said of a process, as evidence."""
+    """Format the driver's answer about a process as evidence."""
     if process["outcome"] == "done":
         stopped = ", stopped by a signal" if process["stopped"] else ""
         return f"pid {process['pid']}: {process['state']}{stopped}"
@@ -49,7 +50,7 @@ def describe(process: Mapping[str, Any]) -> str:
 
 
 def without_cuda(pids: Sequence[int]) -> list[int]:
-    """Those of which the driver says that they are no CUDA processes. It may take seconds to start."""
+    """The processes that the driver reports as not using CUDA. The driver may take seconds to start."""
     limit = round(_LOOK.total_seconds() * 1000)
     done = subprocess.run(
         [program("cw-gpu"), "thread", "--limit", str(limit), *map(str, pids)],
@@ -63,8 +64,8 @@ def without_cuda(pids: Sequence[int]) -> list[int]:
 class CudaBackend(GpuBackend):
     """A session with cw-gpu.
 
-    :param replaced: in a restore, and only there: which GPU takes the place of which, by UUID. Then the
-        processes are killed, and not brought back, when we die or not all is done.
+    :param replaced: for restores only: which GPU replaces which, by UUID. If we die or don't finish, the
+        processes are then killed instead of resumed.
     """
 
     devices = ("/dev/nvidia",)
@@ -74,18 +75,18 @@ class CudaBackend(GpuBackend):
     ) -> None:
         super().__init__(pids, log)
         self.seconds: dict[str, float] = {}
-        """What each kind of driver call took: of the slowest process, the calls of all steps together."""
+        """Time per kind of driver call, for the slowest process, summed over all steps."""
         self._processes: list[dict[str, Any]] = []
         self._will: list[str] = []
-        """What cw-gpu is to know when we die."""
+        """What cw-gpu needs to know if we die."""
         self._half_made = replaced is not None
         if replaced is not None:
             self._will = ["half-made", *(f"gpu {old} {new}" for old, new in replaced.items())]
         self._only_looked = False
         self._gone: list[dict[str, Any]] = []
-        """Those that have ended on the way back."""
+        """Processes that exited while being restored."""
         self._waits = False
-        """It is in a step that ends when somebody lets a process go on."""
+        """cw-gpu is in a step that finishes when somebody resumes a process."""
         self._process: subprocess.Popen[bytes]
         self._start(list(map(str, pids)))
 
@@ -99,7 +100,7 @@ class CudaBackend(GpuBackend):
             )
             version = json.loads(done.stdout)["cuda"]
         except (subprocess.TimeoutExpired, ValueError):
-            return "the driver does not tell its version", fix
+            return "the driver does not report its version", fix
         if version >= since:
             return "", ""
         told = (
@@ -132,7 +133,7 @@ class CudaBackend(GpuBackend):
 
     def _tell(self, line: str) -> None:
         assert self._process.stdin is not None
-        with suppress(BrokenPipeError):  # the answer tells
+        with suppress(BrokenPipeError):  # the answer reports it
             self._process.stdin.write(f"{line}\n".encode())
             self._process.stdin.flush()
 
@@ -161,13 +162,13 @@ class CudaBackend(GpuBackend):
     def _ask(self, name: str, limit: timedelta) -> dict[str, Any]:
         self._tell(f"{name} {round(limit.total_seconds() * 1000)}")
         answer = self._answer()
-        while answer.get("step", name) not in (name, "waits"):  # of a step in which a signal came
+        while answer.get("step", name) not in (name, "waits"):  # from a step that a signal interrupted
             answer = self._answer()
         self._waits = answer.get("step") == "waits"
         return answer
 
     def _replace(self, limit: timedelta) -> None:
-        """Somebody has killed cw-gpu. Where it held threads, the process has stopped."""
+        """Replace a cw-gpu that was killed. Any process whose threads it held has stopped."""
         self.end(done=False)
         self._start([f"{p['pid']}:{p['thread']}" for p in self._processes] or list(map(str, self.pids)))
         self._ask("close", limit)
@@ -204,7 +205,7 @@ class CudaBackend(GpuBackend):
     def end(self, *, done: bool = True) -> None:
         if done:
             self._tell("done")
-        elif self._waits and self._half_made:  # else it waits for whoever has stopped them
+        elif self._waits and self._half_made:  # else it waits for somebody to resume them
             for process in self._processes:
                 with suppress(ProcessLookupError):
                     os.kill(process["pid"], signal.SIGKILL)

@@ -1,6 +1,6 @@
-"""The GPUs of this machine and their memory, as nvidia-smi tells them, or nvidia-ml-py where that is missing.
+"""This machine's GPUs and their memory, from nvidia-smi or, if that is missing, nvidia-ml-py.
 
-Each is a program of its own, for a driver may hang.
+Both run in a separate process because the driver may hang.
 """
 
 from __future__ import annotations
@@ -34,16 +34,17 @@ for number in range(nvmlDeviceGetCount()):
 """Prints what nvidia-smi would. Containers may have the driver's library without that program."""
 _POLL_SECONDS = 0.5
 _LIMIT = timedelta(seconds=60)
-"""Without persistence mode the driver is started for the question."""
+"""Without persistence mode the driver has to start for each query."""
 _ROUNDED = 3 << 20
-"""nvidia-smi tells whole MiB: what is wanted is the difference of two such numbers, what is free a third.
-Without this a job that fills its GPU would seem to lack a MiB."""
+"""nvidia-smi reports whole MiB. The need is the difference of two rounded numbers, and free memory is a third
+one. Without this a job that fills its GPU would seem to lack a MiB."""
 
 
 class NoInventoryError(CwError):
-    """Nobody tells which GPUs there are and how much memory is free: {why}.
+    """The GPUs and their free memory can't be queried: {why}.
 
-    Fix: `nvidia-smi` must work for the caller, or the Python package nvidia-ml-py be beside cw-snapshot.
+    Fix: `nvidia-smi` must work for the caller, or the Python package nvidia-ml-py must be installed alongside
+    cw-snapshot.
     """
 
     exit_code = ExitCode.REFUSED
@@ -59,13 +60,13 @@ class Gpu:
     used: int
     free: int
     mig: bool = False
-    """It is divided: the driver checkpoints no process on it."""
+    """The GPU is partitioned, so the driver can't checkpoint processes on it."""
 
 
 def parse(text: str) -> list[Gpu]:
     """The lines of `nvidia-smi --query-gpu`, sizes in MiB.
 
-    :raises ValueError: they are something else.
+    :raises ValueError: the lines have another format.
     """
     found = []
     for line in text.splitlines():
@@ -76,7 +77,7 @@ def parse(text: str) -> list[Gpu]:
 
 
 def read() -> list[Gpu]:
-    """:raises NoInventoryError: nobody can tell."""
+    """:raises NoInventoryError: the GPUs can't be queried."""
     command = _SMI if shutil.which("nvidia-smi") else [sys.executable, "-I", "-c", _NVML]
     try:
         done = subprocess.run(
@@ -90,14 +91,14 @@ def read() -> list[Gpu]:
 
 
 def released(before: Sequence[Gpu], after: Sequence[Gpu]) -> dict[str, int]:
-    """Bytes by UUID that were given back in between: what a restore will want."""
+    """Bytes freed between the two readings, by UUID. A restore will need them."""
     now = {gpu.uuid: gpu.used for gpu in after}
     return {gpu.uuid: max(0, gpu.used - now.get(gpu.uuid, gpu.used)) for gpu in before}
 
 
 def lacking(wanted: Mapping[str, int], gpus: Sequence[Gpu]) -> list[str]:
-    """GPUs that have not as much free memory as is wanted. A restore that runs out of memory is final:
-    the driver never tries again (NVIDIA/cuda-checkpoint#44)."""
+    """GPUs with less free memory than needed. A restore that runs out of memory is final: the driver never
+    retries (NVIDIA/cuda-checkpoint#44)."""
     free = {gpu.uuid: gpu.free for gpu in gpus}
     return [
         f"{uuid}: {size >> 20} MiB are needed, {free.get(uuid, 0) >> 20} MiB are free"
@@ -107,20 +108,21 @@ def lacking(wanted: Mapping[str, int], gpus: Sequence[Gpu]) -> list[str]:
 
 
 class GpuMemoryGoneError(CwError):
-    """Other processes use the GPU memory that the job had. It stands still, and loses nothing.
+    """Other processes use the GPU memory that the job had. It stands still and loses nothing.
 
-    Fix: free the GPUs, then `cw-snapshot gpu-back JOB` lets it go on. Or end it, and restore it on others.
+    Fix: free the GPUs, then resume the job with `cw-snapshot gpu-back JOB`. Or kill it and restore it on
+    other GPUs.
     """
 
     exit_code = ExitCode.HARMED
 
 
 def wait_for(wanted: Mapping[str, int], limit: timedelta, read: Callable[[], list[Gpu]]) -> None:
-    """Wait until so much memory is free.
+    """Wait until enough memory is free.
 
-    :param read: tells how much is.
+    :param read: returns the current readings.
 
-    :raises GpuMemoryGoneError: it was not within `limit`.
+    :raises GpuMemoryGoneError: it did not become free within `limit`.
     """
     deadline = time.monotonic() + limit.total_seconds()
     while any(wanted.values()) and (evidence := lacking(wanted, read())):

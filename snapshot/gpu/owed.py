@@ -1,6 +1,6 @@
-"""How much GPU memory processes will want that stand still after a take, for whoever brings them back.
+"""Recording how much GPU memory is needed to resume processes that stay stopped after a take.
 
-A restore that runs out of GPU memory is final: the driver tries no second time.
+A restore that runs out of GPU memory is final: the driver never retries.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 from cw_snapshot.snapshot.kernel import procfs
 
 FOLDER = Path("/run/cw-snapshot/gpu")
-"""Gone with the processes, when the machine is restarted."""
+"""A reboot clears it, along with the processes."""
 
 
 def _name(pid: int) -> str:
@@ -21,7 +21,7 @@ def _name(pid: int) -> str:
 
 
 def keep(pids: Iterable[int], wanted: Mapping[str, int]) -> None:
-    """Note what these processes want together: bytes by GPU."""
+    """Record what these processes need in total, in bytes per GPU."""
     FOLDER.parent.mkdir(mode=0o755, exist_ok=True)
     FOLDER.mkdir(mode=0o700, exist_ok=True)
     for old in FOLDER.iterdir():
@@ -35,7 +35,7 @@ def keep(pids: Iterable[int], wanted: Mapping[str, int]) -> None:
 
 
 def wanted_by(pids: Iterable[int]) -> dict[str, int]:
-    """What was noted of these processes, of which all are of one tree."""
+    """Return the recorded need of these processes, which all belong to one tree."""
     found: dict[str, int] = {}
     for pid in pids:
         with suppress(procfs.ProcessGoneError, FileNotFoundError):
@@ -44,7 +44,7 @@ def wanted_by(pids: Iterable[int]) -> dict[str, int]:
 
 
 def forget(pids: Iterable[int]) -> None:
-    """They have it back."""
+    """Delete the record once the processes have their memory back."""
     for pid in pids:
         with suppress(procfs.ProcessGoneError):
             (FOLDER / _name(pid)).unlink(missing_ok=True)

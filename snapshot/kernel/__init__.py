@@ -1,4 +1,4 @@
-"""What Linux shows and does: /proc, page maps, cgroups, nftables, process trees.
+"""Linux interfaces: /proc, page maps, cgroups, nftables, process trees.
 
 Knows nothing of criu or snapshots.
 """

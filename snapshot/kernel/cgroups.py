@@ -1,8 +1,8 @@
 """The control groups that limit a process: how much memory and how many tasks are left to it.
 
 Both versions: memory.max and pids.max of version 2 (Documentation/admin-guide/cgroup-v2.rst),
-memory.limit_in_bytes and pids.max of version 1 (cgroup-v1/memory.rst, pids.rst). The limit of an outer
-group holds for everything in it, so every group up to the root counts. Only facts, no decisions.
+memory.limit_in_bytes and pids.max of version 1 (cgroup-v1/memory.rst, pids.rst). The limit of an outer group
+applies to everything in it, so every group up to the root counts. Only facts, no decisions.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ class MemoryGroup:
     """Bytes: memory.max, or memory.high where that is lower (above it the kernel slows the job down)."""
     usage: int
     reclaimable: int
-    """Bytes of `usage` that are page cache of files: the kernel takes them back before it kills."""
+    """Bytes of `usage` that are page cache of files: the kernel reclaims them before it kills."""
     oom_kills: int
     kills_all: bool
     """memory.oom.group: when memory runs out here, all processes of the job's group are killed."""
 
     @property
     def headroom(self) -> int:
-        """Bytes that can still be used before somebody is killed."""
+        """Bytes that can still be used before a process is killed."""
         return max(0, self.limit - self.usage + min(self.reclaimable, self.usage))
 
     def __str__(self) -> str:
@@ -49,7 +49,7 @@ class MemoryGroup:
 
 @dataclass(frozen=True, slots=True)
 class PidsGroup:
-    """A control group with a limit of tasks."""
+    """A control group with a task limit."""
 
     place: str
     limit: int
@@ -65,7 +65,7 @@ class Hierarchy:
 
     version: int
     controllers: frozenset[str]
-    """Of version 1; version 2 tells in each folder."""
+    """Version 1 only; version 2 lists them in each folder."""
     root: str
     """Which group is mounted: "/", or a container's own."""
     mount: Path
@@ -85,8 +85,8 @@ def hierarchies(mountinfo: str) -> list[Hierarchy]:
 
 
 def group_folders(controller: str, mounted: Iterable[Hierarchy], membership: str) -> list[Path]:
-    """The folders of a process's group and of those around it, innermost first; empty where they can't
-    be seen from here.
+    """The folders of a process's group and its ancestors, innermost first; empty if they can't be seen from
+    here.
 
     :param membership: a text like /proc/PID/cgroup.
     """
@@ -94,7 +94,7 @@ def group_folders(controller: str, mounted: Iterable[Hierarchy], membership: str
     for line in membership.splitlines():
         _, names, where = line.split(":", 2)
         paths |= dict.fromkeys(names.split(","), where)
-    # A controller that version 1 has is not in version 2.
+    # A controller bound to version 1 is absent from version 2.
     ordered = sorted(mounted, key=lambda h: h.version)
     for hierarchy in ordered:
         path = paths.get(controller if hierarchy.version == 1 else "")
@@ -111,8 +111,8 @@ def group_folders(controller: str, mounted: Iterable[Hierarchy], membership: str
 
 
 def folders(pids: Iterable[int], controller: str) -> list[Path]:
-    """The groups of some processes and those around them, each one once, the innermost first. Processes
-    that have ended are left out."""
+    """The groups of some processes and their ancestors, each one once, the innermost first. Processes that
+    have exited are left out."""
     mounted = hierarchies((procfs.PROC / "self/mountinfo").read_text())
     found: set[Path] = set()
     for pid in pids:
@@ -123,7 +123,7 @@ def folders(pids: Iterable[int], controller: str) -> list[Path]:
 
 
 def memory_group(folder: Path, *, kills_all: bool = False) -> MemoryGroup | None:
-    """What a group's files tell; None when it has no limit, or has been removed."""
+    """Read a group's files; None if it has no limit or was removed."""
     try:
         if (folder / "memory.max").exists():
             limit = min(_number(folder / "memory.max"), _number(folder / "memory.high"))
@@ -142,7 +142,7 @@ def memory_group(folder: Path, *, kills_all: bool = False) -> MemoryGroup | None
 
 
 def memory_groups(places: Iterable[Path]) -> list[MemoryGroup]:
-    """The groups with a limit of some folders, given inner before outer ones, and the machine."""
+    """The groups among these folders (innermost first) that have a limit, plus the machine."""
     found = []
     kills_all = False
     for folder in places:
@@ -169,7 +169,7 @@ def memory_of(pids: Iterable[int]) -> list[MemoryGroup]:
 
 
 def pids_of(pids: Iterable[int]) -> list[PidsGroup]:
-    """Everything that limits the number of tasks of some processes, but for the user's RLIMIT_NPROC."""
+    """Everything that limits the number of tasks of some processes, except the user's RLIMIT_NPROC."""
     found = []
     for folder in folders(pids, "pids"):
         with suppress(OSError):
@@ -180,10 +180,10 @@ def pids_of(pids: Iterable[int]) -> list[PidsGroup]:
 
 
 def leave_pids_groups(pids: Iterable[int]) -> None:
-    """Move some processes into our own pids group, so that they do not count against a limit of theirs.
+    """Move some processes into our own pids group, so that they do not count against their own limit.
 
-    Only where pids have a hierarchy of their own: in version 2 that would move their memory as well, and
-    whoever shares memory with a job must die before it when the job's memory runs out.
+    This applies only if pids have a hierarchy of their own: in version 2 that would move their memory as
+    well, and a process that shares memory with a job must die before it when the job's memory runs out.
     """
     ours = folders([os.getpid()], "pids")
     if not ours or not (ours[0] / "tasks").exists():  # a file of version 1
@@ -191,7 +191,7 @@ def leave_pids_groups(pids: Iterable[int]) -> None:
     if ours[0] in folders([os.getpid()], "memory"):
         return
     for pid in pids:
-        with suppress(OSError):  # a read-only hierarchy in a container: they count, then
+        with suppress(OSError):  # read-only in a container: then they do count
             (ours[0] / "cgroup.procs").write_text(str(pid))
 
 

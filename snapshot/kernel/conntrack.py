@@ -1,9 +1,9 @@
 """Making the kernel's connection tracking forget connections, in our network namespace.
 
-A connection that was led elsewhere (:mod:`old_addresses`) stays tracked for days after its end
-(nf_conntrack_tcp_timeout_established). A restored one with the same ends, which needs no leading any more,
-would be a second user of the tracked reply: the kernel then gives it another port
-(net/netfilter/nf_nat_core.c, get_unique_tuple), and the other end does not know it.
+A connection that was redirected (:mod:`cw_snapshot.snapshot.network.old_addresses`) stays tracked for days
+after it closes (nf_conntrack_tcp_timeout_established). A restored one with the same endpoints, which no
+longer needs redirecting, would be a second user of the tracked reply: the kernel then gives it another port
+(net/netfilter/nf_nat_core.c, get_unique_tuple), and the other end does not recognize it.
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 
 Ends = tuple[IPv4Address | IPv6Address, int, IPv4Address | IPv6Address, int]
-"""Address and port of the one and of the other."""
+"""Address and port of both endpoints."""
 
 _NOT_TRACKED = (errno.ENOENT, errno.EINVAL)
-"""No such connection; no nf_conntrack_netlink in this kernel, where nothing was led elsewhere either."""
+"""No such connection, or the kernel lacks nf_conntrack_netlink, in which case nothing was redirected."""
 
 
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 
 
 class ConntrackError(Exception):
-    """What the kernel says."""
+    """The kernel's error."""
 
 
 def _tracked() -> int | None:
     """How many connections are tracked in our network namespace (net/netfilter/nf_conntrack_standalone.c);
-    None if the kernel does not tell."""
+    None if the kernel does not report it."""
     try:
         return int(_COUNT.read_text())
     except (OSError, ValueError):
@@ -38,7 +38,7 @@ def _tracked() -> int | None:
 
 
 def forget(connections: Iterable[Ends]) -> None:
-    """Forget TCP connections, whichever end began them; those that are not tracked too. 0.7 ms each.
+    """Forget TCP connections, whichever end opened them. Untracked ones are fine. Takes 0.7 ms each.
 
     :raises ConntrackError: one is still tracked.
     """
@@ -63,7 +63,7 @@ def forget(connections: Iterable[Ends]) -> None:
                     sport=sport,
                     dport=dport,
                 )
-                # The kernel looks among the tuples of both directions, whichever attribute it comes in.
+                # The kernel searches the tuples of both directions, whichever attribute it comes in.
                 for each in (tuple_, tuple_.reverse()):
                     try:
                         tracked.entry("del", tuple_orig=each)

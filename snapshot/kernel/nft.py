@@ -1,4 +1,4 @@
-"""Telling the kernel's packet filter what to do, in our network namespace."""
+"""Configuring the kernel's packet filter in our network namespace."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import subprocess
 
 
 class NftError(Exception):
-    """What nft says, or why it could not be started."""
+    """nft's error message, or why it could not be started."""
 
 
 def apply(commands: str) -> None:
-    """Commands of nft(8), all of them or none.
+    """Apply nft(8) commands atomically.
 
     :raises NftError: nothing changed.
     """

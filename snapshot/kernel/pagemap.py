@@ -35,7 +35,7 @@ _IS_GUARD = 1 << 8
 """Since 6.15. Guard regions are reported as swapped and can't be read."""
 
 _REGIONS = 32768
-"""Regions asked for in one call, 24 bytes each; criu's number."""
+"""Regions requested per call, 24 bytes each; the same number as criu uses."""
 
 _PM_PRESENT = 1 << 63
 _PM_SWAPPED = 1 << 62
@@ -49,7 +49,7 @@ _FALLBACK_PAGES = 1 << 17
 """Pages read from the pagemap file at once, 8 bytes each."""
 
 Entries = npt.NDArray[np.uint64]
-"""Of the pagemap file, one a page."""
+"""Entries of the pagemap file, one per page."""
 
 Runs = list[tuple[int, int]]
 """(start address, bytes), ascending."""
@@ -60,8 +60,8 @@ def _ioctl(
 ) -> tuple[int, int]:
     """One PAGEMAP_SCAN. Returns the number of regions and where the walk ended.
 
-    The kernel collects 512 regions at a time, and after the last of several such rounds tells the end of
-    the one before (fs/proc/task_mmu.c, do_pagemap_scan: walk_end stays set): the regions know better.
+    The kernel collects 512 regions at a time, and after the last of several such rounds reports the end of
+    the one before (fs/proc/task_mmu.c, do_pagemap_scan: walk_end stays set), so we rely on the regions.
     """
     arg = bytearray(
         _ARG.pack(
@@ -85,7 +85,7 @@ def _ioctl(
 
 
 def scan_is_switched_off() -> bool:
-    """Test switch: we, and criu, find a kernel without PAGEMAP_SCAN, as before 6.7."""
+    """Test switch: make us and criu see a kernel without PAGEMAP_SCAN, as before 6.7."""
     return bool(os.environ.get("CW_SNAPSHOT_TEST_NO_PAGEMAP_SCAN"))
 
 
@@ -119,7 +119,7 @@ def scan_finds_guards() -> bool:
 
 @cache
 def _zero_frame() -> int:
-    """Frame of the page that every untouched but read page of anonymous memory shows; 0 without
+    """Frame of the zero page, which backs anonymous memory that was read but never written; 0 without
     CAP_SYS_ADMIN. (The huge one has the file bit.)"""
     untouched = mmap.mmap(-1, PAGE_SIZE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     _ = untouched[0]
@@ -129,7 +129,7 @@ def _zero_frame() -> int:
 
 
 def _merged(regions: npt.NDArray[np.uint64]) -> Runs:
-    """Join regions that touch."""
+    """Merge adjacent regions."""
     if not len(regions):
         return []
     starts, ends = regions[:, 0], regions[:, 1]
@@ -142,7 +142,7 @@ def _merged(regions: npt.NDArray[np.uint64]) -> Runs:
 
 
 def join(runs: Iterable[tuple[int, int]]) -> Runs:
-    """Join runs that touch; they must be ascending and disjoint."""
+    """Merge adjacent runs; they must be ascending and disjoint."""
     out: Runs = []
     for start, size in runs:
         if out and out[-1][0] + out[-1][1] == start:

@@ -1,4 +1,4 @@
-"""What preflight reads of each process, once, for all its rules."""
+"""The facts that preflight reads once per process and shares among its rules."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cw_snapshot.snapshot.kernel.tree import Member, Tree
 
 @dataclass(frozen=True, slots=True)
 class ProcessFacts:
-    """What preflight looks at, of one process."""
+    """Preflight's facts about one process."""
 
     member: Member
     comm: str
@@ -20,7 +20,7 @@ class ProcessFacts:
     descriptors: list[Descriptor]
     mappings: list[Mapping]
     own_ipc: bool
-    """It lives in another ipc namespace than we do."""
+    """Its ipc namespace differs from ours."""
 
     @property
     def who(self) -> str:
@@ -34,7 +34,7 @@ class ProcessFacts:
 
 
 def gather(tree: Tree) -> list[ProcessFacts]:
-    """Read the facts of every living process of a tree. One that ends meanwhile is left out."""
+    """Read the facts of every living process of a tree. One that exits meanwhile is left out."""
     facts = []
     our_ipc = procfs.namespace(os.getpid(), "ipc")
     for member in tree.living:

@@ -1,6 +1,6 @@
-"""Typed readings of /proc. Only facts, no decisions.
+"""Typed readers for /proc. Only facts, no decisions.
 
-Every function raises :class:`ProcessGoneError` when the process has ended meanwhile. Formats: proc(5).
+Every function raises :class:`ProcessGoneError` when the process has exited meanwhile. Formats: proc(5).
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ class Stat:
     pgrp: int
     session: int
     starttime: int
-    """Clock ticks after boot; with the pid it identifies a process for good."""
+    """Clock ticks after boot; with the pid it identifies a process uniquely."""
     cpu_seconds: float = 0.0
-    """Processor time of all its threads."""
+    """CPU time of all its threads."""
     terminal: int = 0
     """Device number of its controlling terminal."""
     blocked: int = 0
@@ -111,8 +111,8 @@ def thread_ids(pid: int) -> list[int]:
 
 
 def _read(path: str) -> bytes:
-    """A small file, without more ado: a take reads some for each thread of a stopped job, and most of the
-    time was pathlib's."""
+    """Read a small file with minimal overhead. A take reads several per thread of a stopped job, and pathlib
+    would dominate that time."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         parts = []
@@ -124,7 +124,7 @@ def _read(path: str) -> bytes:
 
 
 def thread_state(pid: int, tid: int) -> str:
-    """State letter of a thread; X when it has ended."""
+    """State letter of a thread; X when it has exited."""
     try:
         text = _read(f"/proc/{pid}/task/{tid}/stat")
     except (FileNotFoundError, ProcessLookupError):
@@ -138,9 +138,9 @@ def thread_states(pid: int) -> dict[int, str]:
 
 
 def has_ended(pid: int) -> bool:
-    """Whether a process has ended; one whose main thread has, while others go on, has not.
+    """Whether a process has exited. It has not if only its main thread has.
 
-    :raises ProcessGoneError: it has ended and was reaped.
+    :raises ProcessGoneError: it has exited and was reaped.
     """
     return read_stat(pid).state in "ZX" and all(state in "ZX" for state in thread_states(pid).values())
 
@@ -149,13 +149,13 @@ def children(pid: int) -> list[int]:
     """Children of all threads of a process, zombies included."""
     found: list[int] = []
     for tid in thread_ids(pid):
-        with suppress(FileNotFoundError, ProcessLookupError):  # it may end while we look
+        with suppress(FileNotFoundError, ProcessLookupError):  # it may exit meanwhile
             found += map(int, _read(f"/proc/{pid}/task/{tid}/children").split())
     return sorted(found)
 
 
 def ancestors(pid: int) -> Iterator[int]:
-    """Parent, grandparent, … of a process, as far as they still are there and we see them."""
+    """Parent, grandparent, … of a process, as far as they still exist and are visible to us."""
     with suppress(ProcessGoneError):
         while pid := read_stat(pid).ppid:
             yield pid
@@ -169,7 +169,7 @@ def status(pid: int) -> dict[str, str]:
 
 
 def status_bytes(status: dict[str, str], *fields: str) -> int:
-    """The sum of some sizes of a :func:`status`; those that the kernel does not tell are 0."""
+    """The sum of some sizes of a :func:`status`; missing fields count as 0."""
     return 1024 * sum(int(status.get(field, "0 kB").split()[0]) for field in fields)
 
 
@@ -217,17 +217,17 @@ def vm_flags(pid: int) -> dict[tuple[int, int], str]:
 
 
 def private_bytes(pid: int) -> int:
-    """Memory that no other process shares with this one; 0 when it has ended. Walks page tables."""
+    """Memory that no other process shares with this one; 0 when it has exited. Walks page tables."""
     return _rolled_up(pid, "Private_")
 
 
 def anonymous_huge_bytes(pid: int) -> int:
-    """Private memory on huge pages; 0 when it has ended. Walks page tables."""
+    """Private memory on huge pages; 0 when it has exited. Walks page tables."""
     return _rolled_up(pid, "AnonHugePages")
 
 
 def _rolled_up(pid: int, fields: str) -> int:
-    """The sum of the fields of smaps_rollup whose names begin so, in bytes."""
+    """The sum of the fields of smaps_rollup whose names have this prefix, in bytes."""
     try:
         text = (PROC / str(pid) / "smaps_rollup").read_text()
     except (FileNotFoundError, ProcessLookupError):
@@ -258,7 +258,7 @@ def fdinfo(pid: int, fd: int) -> str:
 
 def blocked_calls(pid: int) -> Iterator[tuple[int, list[int]]]:
     """Each thread that sleeps in a system call, with the call's number and six arguments; none when the
-    process has ended."""
+    process has exited."""
     with suppress(ProcessGoneError):
         for tid in thread_ids(pid):
             with suppress(OSError):
@@ -286,7 +286,7 @@ def namespace(pid: int, kind: str) -> int:
 
 @cache
 def our_space() -> int:
-    """Inode of the pid namespace in which our pids count."""
+    """Inode of the pid namespace that our pids belong to."""
     return namespace(os.getpid(), "pid")
 
 

@@ -1,8 +1,8 @@
-"""The process tree of a job on one node: who belongs to it, stopping it, letting it go.
+"""The process tree of a job on one node: finding, stopping and resuming it.
 
-Stopping is strictly top-down and going leaf-first, so that no parent in the tree ever runs
-while a child is stopped: a shell with job control would report the child as stopped and go on
-without it (research: 8 of 8 tries with another order).
+Stopping is strictly top-down and resuming leaf-first, so that no parent in the tree ever runs while a child
+is stopped: a shell with job control would report the child as stopped and continue without it (research: 8 of
+8 tries with another order).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 
 _POLL = 0.0001
-"""Seconds between looks at a task that is about to stop; it takes tens of microseconds."""
+"""Seconds between polls of a task that is about to stop; it takes tens of microseconds."""
 
 SHADOW_COMM = "cw-shadow"
 """Name of a shadow in /proc/PID/comm, set by the shadow maker."""
@@ -37,10 +37,10 @@ class TreeGoneError(CwError):
 
 
 class StopTimeoutError(CwError):
-    """The job's tasks did not stop within {limit_ms:.0f} ms, each time; the job was let go at once.
+    """The job's tasks did not stop within {limit_ms:.0f} ms on any try; the job was let go at once.
 
-    Fix: these tasks were busy in the kernel (state D: disk or vfork) or are being continued
-    by somebody else; try again, or look at them with `ps -o pid,stat,wchan`.
+    Fix: these tasks were busy in the kernel (state D: disk or vfork) or are being continued by somebody else;
+    try again, or inspect them with `ps -o pid,stat,wchan`.
     """
 
     exit_code = ExitCode.ABORTED
@@ -51,9 +51,9 @@ class Member:
     """One process of a tree."""
 
     pid: int
-    """As we see it."""
+    """The pid in our namespace."""
     ns_pid: int
-    """As it sees itself: the pid in CRIU's images."""
+    """The pid in its own namespace, as in CRIU's images."""
     zombie: bool = False
 
 
@@ -64,7 +64,7 @@ class Tree:
     root: Member
     members: tuple[Member, ...]
     stopped_before: frozenset[int] = frozenset()
-    """Pids that were stopped by somebody else; they stay so."""
+    """Pids that somebody else stopped; they stay stopped."""
 
     @property
     def living(self) -> tuple[Member, ...]:
@@ -72,7 +72,7 @@ class Tree:
 
     @property
     def stopped_by_us(self) -> frozenset[int]:
-        """As they see themselves: those that ran before :func:`stop`."""
+        """The processes that ran before :func:`stop`, by their pids in their own namespace."""
         return frozenset(m.ns_pid for m in self.living if m.pid not in self.stopped_before)
 
 
@@ -107,7 +107,7 @@ def _children(parent: Member, known: dict[int, int], seen: set[int]) -> list[Mem
 
 
 def _all_stopped(pid: int, left: list[int]) -> bool:
-    """Whether none of the threads `left` runs any more; those that are found stopped are taken off."""
+    """Whether all threads in `left` have stopped. Removes the stopped ones from it."""
     while left:
         if procfs.thread_state(pid, left[-1]) not in "TtZX":
             return False
@@ -123,7 +123,7 @@ def _threads(pid: int) -> list[int]:
 
 
 class _Stopping:
-    """One try to stop a tree."""
+    """One attempt to stop a tree."""
 
     def __init__(self, before: Tree, limit: timedelta, on_stopped: Callable[[int], None]) -> None:
         self._known = {m.pid: m.ns_pid for m in before.members}
@@ -142,11 +142,11 @@ class _Stopping:
             raise TreeGoneError(pid=self._root.pid)
         while level:
             self._stop_level(level)
-            # A stopped process forks no more, but it may be given orphans of a child that ended
-            # just before its turn (subreapers): so every level looks at all parents again.
+            # A stopped process can't fork, but a subreaper may adopt the orphans of a child that exited just
+            # before its turn. So every level rechecks all parents.
             seen = {m.pid for m in self.members}
             level = [m for parent in self.members for m in _children(parent, self._known, seen)]
-        # One that ended before its signal came is a zombie: its stopped parent can't reap it.
+        # One that exited before its signal arrived is a zombie: its stopped parent can't reap it.
         members = [m for m in (_member(m.pid, self._known) for m in self.members) if m]
         return Tree(members[0], tuple(members), frozenset(self.stopped_before))
 
@@ -164,10 +164,11 @@ class _Stopping:
                     continue
                 if member.pid != self._root.pid:
                     self._hide_stop_from(stat.ppid)
-                self.signalled.append(member)  # first: an interruption in between must let it go
+                self.signalled.append(member)  # first: an interruption in between must resume it
                 os.kill(member.pid, signal.SIGSTOP)
                 waiting.append(member)
-        # Complete: with a signal pending no process makes threads (kernel/fork.c, copy_process).
+        # The list is complete: a process with a pending signal can't create threads (kernel/fork.c,
+        # copy_process).
         left = {m.pid: _threads(m.pid) for m in waiting}
         while waiting := [m for m in waiting if not _all_stopped(m.pid, left[m.pid])]:
             if time.monotonic() > self._deadline:
@@ -180,9 +181,9 @@ class _Stopping:
     def _hide_stop_from(self, parent: int) -> None:
         """Keep a stopped parent that reads SIGCHLD from a signalfd from learning that its child stopped.
 
-        util-linux's `script` and `su --pty` would stop themselves in turn, after our SIGCONT and for ever.
-        While one SIGCHLD is pending the kernel drops further ones (signal(7)), so we send one first that
-        says nothing. It is in the snapshot, and covers the stop of a restore too.
+        util-linux's `script` and `su --pty` would stop themselves in turn, after our SIGCONT and forever.
+        While one SIGCHLD is pending the kernel drops further ones (signal(7)), so we send one first that says
+        nothing. It is in the snapshot, and covers the stop of a restore too.
         """
         if parent in self._parents:
             return
@@ -202,27 +203,27 @@ def _describe_states(pid: int) -> str:
 
 
 def root_folder(pid: int) -> Path:
-    """The root folder of a process as we reach it: ours when it is the same, which then can be
-    used after the process has ended."""
+    """Our path to a process's root folder. If it is the same as ours, return ours, which stays valid after
+    the process exits."""
     theirs = procfs.PROC / str(pid) / "root"
     try:
         return Path("/") if theirs.samefile("/") else theirs
     except PermissionError:
-        return theirs  # preflight tells what is wrong with such a process
+        return theirs  # preflight reports what is wrong with such a process
     except (FileNotFoundError, ProcessLookupError) as error:
         with suppress(ProcessGoneError):
             if not procfs.has_ended(pid):
-                return theirs  # only its main thread has: preflight tells
+                return theirs  # only its main thread exited: preflight reports that
         raise TreeGoneError(pid=pid) from error
 
 
 def stop(before: Tree, limit: timedelta, on_stopped: Callable[[int], None] = lambda _: None) -> Tree:
     """Stop every task below the root of `before`, which is the tree as found earlier.
 
-    :param on_stopped: told of each task that somebody else had stopped, as soon as it is found.
+    :param on_stopped: called with each task that somebody else had stopped, as soon as it is found.
 
-    Returns the tree as it stands stopped. When a task does not stop in time, everything is let
-    go again and :class:`StopTimeoutError` is raised; the caller may try once more.
+    Returns the stopped tree. If a task does not stop in time, everything is resumed and
+    :class:`StopTimeoutError` is raised; the caller may retry.
     """
     stopping = _Stopping(before, limit, on_stopped)
     try:
@@ -233,8 +234,8 @@ def stop(before: Tree, limit: timedelta, on_stopped: Callable[[int], None] = lam
 
 
 def go(members: Iterable[Member], stopped_before: frozenset[int] = frozenset()) -> None:
-    """Continue members, given parents first, from the leaves up; those that had been stopped
-    by somebody else stay stopped."""
+    """Resume members from the leaves up; pass them parents first. Those that somebody else stopped stay
+    stopped."""
     for member in reversed(list(members)):
         if not member.zombie and member.pid not in stopped_before:
             with suppress(ProcessLookupError):

@@ -21,7 +21,7 @@ _HOLD = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 """Opens nothing: no FIFO blocks, no device acts (open(2))."""
 _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _MOST_LINKS = 40
-"""As the kernel's MAXSYMLINKS."""
+"""Same as the kernel's MAXSYMLINKS."""
 
 
 class ForeignLinkError(OSError):
@@ -48,7 +48,7 @@ class Held:
 
     @property
     def path(self) -> Path:
-        """Leads to this very inode, whatever happens to its names."""
+        """A path to exactly this inode, whatever happens to its names."""
         return Path(f"/proc/self/fd/{self.fd}")
 
 
@@ -56,7 +56,7 @@ class Held:
 def hold(path: str | Path, root: Path = ROOT, *, make: int | None = None) -> Iterator[Held]:
     """Hold what an absolute path names.
 
-    :param root: the job's file system root as we reach it.
+    :param root: our path to the job's file system root.
     :param make: create what is missing, as folders with this mode.
     :raises ForeignLinkError, OSError: it can't be reached.
     """
@@ -125,6 +125,6 @@ def _open(name: str, folder: int, make: int | None) -> int:
 
 
 def _is_ours(link: os.stat_result, folder: os.stat_result) -> bool:
-    """Whether nobody but root, or we, can have put a link where it is."""
+    """Whether only root or we could have put the link there."""
     closed = not folder.st_mode & _OTHERS_WRITE or folder.st_mode & stat.S_ISVTX
     return {link.st_uid, folder.st_uid} <= {0, os.geteuid()} and bool(closed)

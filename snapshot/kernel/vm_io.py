@@ -41,7 +41,7 @@ _writev.restype = ctypes.c_ssize_t
 class UnwritableError(Exception):
     """Memory of another process could not be written.
 
-    :param address: where the first piece begins that was not written completely.
+    :param address: the start of the first piece that was not fully written.
     """
 
     def __init__(self, address: int, error: OSError) -> None:
@@ -53,7 +53,7 @@ class UnwritableError(Exception):
 class ProcessMemory:
     """The memory of one process.
 
-    :param pid: as we see it.
+    :param pid: in our pid namespace.
     :param writable: open it for writing instead of reading.
     """
 
@@ -80,7 +80,7 @@ class ProcessMemory:
             done += count
 
     def write(self, pieces: Sequence[Piece]) -> None:
-        """Write all pieces: the fast way, many in one call, and what that leaves through /proc/PID/mem.
+        """Write all pieces: in batches on the fast path, and the rest through /proc/PID/mem.
 
         :raises UnwritableError: one can't be written.
         """
@@ -119,8 +119,8 @@ class ProcessMemory:
 
 
 def _address(data: Buffer) -> int:
-    """Where the bytes of a buffer are, read-only ones included."""
+    """The address of a buffer's bytes, even if it is read-only."""
     view = memoryview(data)
     if view.readonly:
         return int(np.frombuffer(view, np.uint8).ctypes.data)
-    return ctypes.addressof(ctypes.c_char.from_buffer(view))  # seven times as quick
+    return ctypes.addressof(ctypes.c_char.from_buffer(view))  # seven times as fast

@@ -19,8 +19,8 @@ from cw_snapshot.snapshot.kernel.pagemap import Runs, runs_of
 Numbers = npt.NDArray[np.uint64]
 
 LEAST_PAGES = 64
-"""Fewer shared pages between a parent and a child make no family: any two processes share some
-by chance of the kernel, and a family costs three small images."""
+"""A parent and child that share fewer pages form no family. Any two processes share a few by chance, and a
+family costs three small images."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class Family:
     """Processes that share pages, and these pages: one content for each address."""
 
     root: int
-    """The member that is nobody's child here."""
+    """The member with no parent in the family."""
     addresses: Numbers
     """Ascending."""
     origins: npt.NDArray[np.int64]
@@ -60,8 +60,8 @@ class Family:
 
 
 def agreed(first: Numbers, second: Numbers) -> Numbers:
-    """Frames that two looks at the same pages agree on. Between them all tasks were looked at, so
-    that a frame which went from one page to another by migration is not taken for a shared one."""
+    """The frames on which two readings of the same pages agree. All tasks were read in between, so a frame
+    that migrated from one page to another is not mistaken for a shared one."""
     found: Numbers = np.where(first == second, first, np.uint64(0))
     return found
 
@@ -69,7 +69,7 @@ def agreed(first: Numbers, second: Numbers) -> Numbers:
 def families(pages: Mapping[int, TaskPages], parents: Mapping[int, int]) -> list[Family]:
     """Find the families of a tree.
 
-    :param pages: of every task whose pages can be shared, parents before children.
+    :param pages: the pages of every task whose pages can be shared, parents before children.
     :param parents: the parent of each task.
     """
     shared: dict[int, list[npt.NDArray[np.bool_]]] = {pid: [] for pid in pages}
@@ -92,7 +92,7 @@ def families(pages: Mapping[int, TaskPages], parents: Mapping[int, int]) -> list
 
 
 def _common(child: TaskPages, parent: TaskPages) -> tuple[npt.NDArray[np.bool_], npt.NDArray[np.bool_]]:
-    """Which pages of each are the other's too."""
+    """For each of two tasks, the pages that it shares with the other."""
     _, c, p = np.intersect1d(child.addresses, parent.addresses, assume_unique=True, return_indices=True)
     same = (child.frames[c] == parent.frames[p]) & (child.frames[c] != 0)
     in_child, in_parent = np.zeros(len(child.addresses), bool), np.zeros(len(parent.addresses), bool)
@@ -107,7 +107,7 @@ def _chosen(pages: TaskPages, masks: Sequence[npt.NDArray[np.bool_]]) -> TaskPag
 
 
 def _family(root: int, candidates: Sequence[tuple[int, TaskPages]]) -> Family:
-    """Where branches of a family have different pages at an address, the one with most sharers."""
+    """Build a family. If its branches have different pages at an address, pick the most shared one."""
     address = np.concatenate([pages.addresses for _, pages in candidates])
     frame = np.concatenate([pages.frames for _, pages in candidates])
     pids = np.array([pid for pid, _ in candidates], np.int64)

@@ -6,9 +6,9 @@ a pagemap that describes it; the member's own pagemap names those of its pages t
 a child has in common with its parent stays shared (criu/mem.c, restore_priv_vma_content). criu
 finds the folder by a link named `parent` (criu/include/image.h, CR_PARENT_LINK).
 
-criu shares between mappings that begin and end at the same addresses (criu/mem.c, check_cow_vmas).
-A heap that one of them has extended since the fork would not be, so the members' mappings are cut
-where those of others end.
+criu shares between mappings that begin and end at the same addresses (criu/mem.c, check_cow_vmas). A heap
+that one of them has extended since the fork would not be shared, so we split the members' mappings where
+those of others end.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ PE_PARENT, PE_PRESENT = 1, 4
 _NR_PAGES = 2
 """Field number; its name differs between 4.1 and 4.2."""
 _MOST_MAPPINGS = 30_000
-"""Half of what vm.max_map_count allows by default. A member that would have more is not cut."""
+"""Half of what vm.max_map_count allows by default. A member that would have more is not split."""
 
 
 def pages_name(family: Family) -> str:
@@ -61,7 +61,7 @@ def write(folder: Path, family: Family) -> None:
 
 
 def _cut_alike(folder: Path, family: Family) -> None:
-    """Cut the members' mappings with shared pages at each other's ends, in their images."""
+    """In the images, split the members' mappings that have shared pages at each other's boundaries."""
     mm = {pid: images.load(folder / f"mm-{pid}.img", "mm", "mm_entry")[0] for pid in family.members}
     cuts = np.unique(
         [end for m in mm.values() for v in m.vmas if _shares(v, family) for end in (v.start, v.end)]
@@ -75,7 +75,7 @@ def _cut_alike(folder: Path, family: Family) -> None:
 
 
 def _shares(vma: Any, family: Family) -> bool:
-    """Whether a mapping has pages of the family and can be cut."""
+    """Whether a mapping has pages of the family and can be split."""
     kind = images.VMA_ANON_PRIVATE | images.VMA_FILE_PRIVATE
     whole = images.MAP_HUGETLB | images.MAP_GROWSDOWN
     if not vma.status & kind or vma.flags & whole:
@@ -119,7 +119,7 @@ class FamilyPages:
     """The pages of a family as the bytes of its pages image (a PageSource).
 
     :param readers: pid to read from, for each origin.
-    :param still_valid: asked for each origin after the last read.
+    :param still_valid: called for each origin after the last read.
     :param release: called for each origin when its pages are no longer needed.
     """
 

@@ -1,5 +1,4 @@
-"""What criu's images tell of a process's memory without its pages: mappings, and what it shares with its
-family."""
+"""A process's memory layout according to criu's images: its mappings, and what it shares with its family."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ _ACCESS = ((1, "r"), (2, "w"), (4, "x"))
 
 @dataclass(frozen=True, slots=True, order=True)
 class ImagedMapping:
-    """A mapping as a person reads it."""
+    """A mapping in human-readable form."""
 
     start: int
     end: int
@@ -36,7 +35,7 @@ class FamilyShare:
     places: Runs
     """Where the pages of that image are in memory, in the order of the image."""
     own: Runs
-    """Those of them that are this process's."""
+    """The ones that belong to this process."""
 
 
 def is_needed(name: str) -> bool:
@@ -48,7 +47,7 @@ def is_needed(name: str) -> bool:
 
 
 def mappings(folder: Path, ns_pid: int, files: Mapping[int, str]) -> list[ImagedMapping]:
-    """The mappings of a process; those that differ in nothing and touch are one.
+    """The mappings of a process, with identical adjacent ones merged.
 
     :param files: path of each file, by its id in the images.
     """

@@ -32,8 +32,7 @@ _U32 = struct.Struct("<I")
 
 
 class TooManyProcessesError(CwError):
-    """The job has grown to {found} processes, more than the {room} that were prepared for; it
-    runs on.
+    """The job has grown to {found} processes, more than the {room} that were prepared for; it keeps running.
 
     Fix: take again.
     """
@@ -42,14 +41,14 @@ class TooManyProcessesError(CwError):
 
 
 class Decision(IntEnum):
-    """What the plugin is to do when criu lets go."""
+    """What the plugin should do when criu releases the tasks."""
 
     NONE = 0
     MAKE = 1
 
 
 class Phase(IntEnum):
-    """Where the plugin stands."""
+    """The plugin's progress."""
 
     IDLE = 0
     MAKING = 1
@@ -68,7 +67,7 @@ class State(IntEnum):
 
 
 class Step(IntEnum):
-    """Where the shadow maker stands, or failed; also names an injected fault."""
+    """The shadow maker's current or failed step; also names an injected fault."""
 
     NONE = 0
     PREPARE = 1
@@ -117,15 +116,15 @@ class PluginStats:
     """Page scans answered without a walk."""
     scans_walked: int
     reads_answered: int
-    """The same for reads of the pagemap file, which take the place of scans before kernel 6.7."""
+    """The same for reads of the pagemap file, which replace scans before kernel 6.7."""
     reads_walked: int
 
 
 class Journal:
     """A journal file shared with the plugin inside criu.
 
-    It lies on a file system, not in anonymous memory, so that a repair finds it after every
-    process of ours has died.
+    It lives on a file system, not in anonymous memory, so that a repair finds it after every process of ours
+    has died.
 
     :param room: the most processes that it may have to hold.
     :param hold: the longest time for which the plugin may hold tasks.
@@ -137,7 +136,7 @@ class Journal:
         size = self._at(room) + _THREAD.size * _THREAD_ROOM
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
-            # Not only its size: where the tmpfs is full, a store into a hole is a SIGBUS for criu.
+            # Setting the size is not enough: on a full tmpfs, a store into a hole gives criu a SIGBUS.
             os.posix_fallocate(self._fd, 0, size)
             self._map = mmap.mmap(self._fd, size)
         except BaseException:
@@ -151,10 +150,10 @@ class Journal:
     def make_shadows_of(
         self, ns_pids: Sequence[int], threads: Sequence[tuple[int, int]] = (), *, refuse: int = 0
     ) -> None:
-        """Decide: the plugin is to make a shadow of each of these tasks.
+        """Instruct the plugin to make a shadow of each of these tasks.
 
-        :param threads: (pid, tid) of those whose interrupted calls may be entered anew, those of one
-            process in a row.
+        :param threads: (pid, tid) of the threads whose interrupted calls may be restarted, grouped by
+            process.
         :param refuse: an errno: make none, and hold the tasks so that their pages can be copied.
         :raises TooManyProcessesError: there is no room for them.
         """
@@ -175,7 +174,7 @@ class Journal:
         return self._at(self._room) + _THREAD.size * index
 
     def entered_anew(self) -> list[int]:
-        """Threads that enter their system call anew."""
+        """Threads that restart their system call."""
         count = _U32.unpack_from(self._map, _THREADS_AT)[0]
         found = [_THREAD.unpack_from(self._map, self._thread_at(index)) for index in range(count)]
         return [tid for _, tid, state, _ in found if state == _ANEW]

@@ -30,7 +30,7 @@ class MemoryUnreadableError(CwError):
 class PourFailedError(CwError):
     """A page at {address:#x} could not be written into restored process {pid}: {why}.
 
-    Fix: `cw-snapshot doctor` tells whether this kernel allows forced writes to /proc/PID/mem.
+    Fix: `cw-snapshot doctor` shows whether this kernel allows forced writes to /proc/PID/mem.
     """
 
     exit_code = ExitCode.ABORTED
@@ -80,8 +80,8 @@ class ProcessPages:
 
     :param pid: where to read: a shadow, or the stopped process itself.
     :param spans: the mappings to read from there.
-    :param saved: pages read earlier; they take the place of what `pid` has there.
-    :param still_valid: asked after the last read; False means that what was read can't be trusted.
+    :param saved: pages read earlier; they override what `pid` has there.
+    :param still_valid: called after the last read; False means that what was read can't be trusted.
     :param release: called when the pages are no longer needed.
     """
 
@@ -112,7 +112,7 @@ class ProcessPages:
         return self._here
 
     def leave_out(self, addresses: npt.NDArray[np.uint64]) -> None:
-        """Pages, read from the process, that are stored with another source."""
+        """Exclude pages of the process that are stored with another source."""
         pages = addresses_of(self._here)
         self._here = runs_of(pages[~np.isin(pages, addresses, assume_unique=True)])
 
@@ -156,7 +156,7 @@ class Kept:
 class ProcessSink:
     """A restored process that criu still holds, into which pages are poured (its PageSink).
 
-    :param pid: as we see it.
+    :param pid: in our pid namespace.
     :param mappings: its mappings, from the images.
     :param kept: areas to leave alone: each thread's rseq area, which the kernel writes.
     """

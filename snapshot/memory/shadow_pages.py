@@ -1,4 +1,4 @@
-"""The pages of a tree after `go`: read from the shadows, what processes share only once."""
+"""The pages of a tree after `go`, read from the shadows. Shared pages are read only once."""
 
 from __future__ import annotations
 
@@ -97,8 +97,7 @@ class ShadowPages:
         return self._shadows.alive(self._shadow[pid])
 
     def _drop(self, pid: int) -> None:
-        """One stream has been read: after the last one, note what the shadow cost the job, and
-        give that back."""
+        """Count one stream as read. After the last one, record the shadow's memory cost and free it."""
         with self._lock:
             self._users[pid] -= 1
             if self._users[pid]:
@@ -109,7 +108,7 @@ class ShadowPages:
             self.extra_memory_bytes += cost
 
     def _drop_all(self) -> None:
-        """The job needs the memory: what has not been read is lost."""
+        """Drop all shadows because the job needs the memory. Unread pages are lost."""
         for shadow in self._shadow.values():
             self._shadows.drop(shadow)
 
@@ -120,8 +119,8 @@ class ShadowPages:
 
 
 def _as_we_see_them(space: int, made: Mapping[int, int]) -> dict[int, int]:
-    """The shadows' pids outside the job's pid namespace. Most are children of its cw-init; where the
-    job has a subreaper of its own, or is pid 1, they may be anywhere below it."""
+    """The shadows' pids outside the job's pid namespace. Most are children of its cw-init; if the job has a
+    subreaper of its own, or is pid 1, they may be anywhere below it."""
     of = {shadow: pid for pid, shadow in made.items()}
     found = {}
     for shadow in find_shadows():

@@ -1,4 +1,4 @@
-"""Keeping shadows: the program that holds them stopped and tells when one has died."""
+"""Keeping shadows: the program that holds them stopped and reports when one dies."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from cw_snapshot.snapshot.native import program
 
 
 class ShadowDiedError(CwError):
-    """The shadow of process {pid} died before all its pages were read; the snapshot is lost, the
-    job runs on.
+    """The shadow of process {pid} died before all its pages were read; the snapshot is lost, but the job
+    keeps running.
 
     Fix: shadows die first when memory runs short: take again with more headroom, or with
     `--stop`, which needs none.
@@ -61,14 +61,14 @@ class Shadows:
                 elif pid:
                     self._alive.discard(int(pid))
                 self._changed.notify_all()
-        # Without its keeper no shadow lives.
+        # No shadow outlives its keeper.
         with self._changed:
             self._alive.clear()
             self._changed.notify_all()
 
     def alive(self, pid: int) -> bool:
-        """Whether a shadow still is what it was when it was made. Ask after the last read: a
-        dead shadow reads as zero bytes without an error."""
+        """Whether a shadow is still intact. Call it after the last read: a dead shadow reads as zero bytes
+        without an error."""
         with self._changed:
             if pid not in self._alive:
                 return False
@@ -101,7 +101,7 @@ def looks_like_shadow(pid: int) -> bool:
     """Any process can take the name, but a shadow has also closed all its descriptors. That is no proof:
     a take reads only the shadows that its journal names.
 
-    :raises ProcessGoneError: it has ended.
+    :raises ProcessGoneError: it has exited.
     """
     return procfs.read_stat(pid).comm == SHADOW_COMM and not procfs.descriptors(pid)
 

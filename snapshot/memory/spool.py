@@ -24,7 +24,7 @@ class Source(Protocol):
 
 
 class FileBytes:
-    """A file as a source: its bytes from offset 0, the last page filled up with zeros.
+    """A file as a source: its bytes from offset 0, the last page padded with zeros.
 
     It is open from the first read to `finish`: a tree of 150 processes has 2000 images.
     """
@@ -58,15 +58,15 @@ class FileBytes:
 
 
 class CopiedPages:
-    """The pages of a process, copied into memory of ours while it was stopped: what is used when
-    a shadow can't be made. The stop is as long as the copying takes, at 1 to 1.4 GiB/s."""
+    """The pages of a process, copied into our memory while it was stopped. This is the fallback if no shadow
+    can be made. The stop lasts as long as the copy, at 1 to 1.4 GiB/s."""
 
     def __init__(self, pages: ProcessPages) -> None:
         self._runs = pages.runs()
         self._starts = [start for start, _ in self._runs]
         self._offsets = []
         self._fd = os.memfd_create("cw-pages", os.MFD_CLOEXEC)
-        # Begins with a page, as bytearray does not: the kernel fills that in less than half the time.
+        # Page-aligned, unlike a bytearray, so the kernel fills it in less than half the time.
         buffer = memoryview(mmap.mmap(-1, _COPY_BYTES))
         offset = 0
         for start, size in self._runs:

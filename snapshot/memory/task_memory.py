@@ -1,9 +1,8 @@
 """Where the pages of one task come from in a take.
 
-Most are read from its shadow, at leisure. Mappings that a fork does not copy (MADV_DONTFORK,
-MADV_WIPEONFORK, private huge pages of hugetlbfs, which a copy-on-write fault takes away from the
-shadow) are read while the task is stopped. A task without a shadow is copied whole while criu
-holds it.
+Most are read from its shadow after the pause. Mappings that a fork does not copy (MADV_DONTFORK,
+MADV_WIPEONFORK, private huge pages of hugetlbfs, which a copy-on-write fault takes away from the shadow) are
+read while the task is stopped. A task without a shadow is copied whole while criu holds it.
 """
 
 from __future__ import annotations
@@ -26,8 +25,8 @@ class TaskMemory:
     """The memory of one stopped and dumped task.
 
     :param folder: criu's images.
-    :param stopped_only: its mappings that no shadow will have, as known before the stop. Whether
-        there are more shows when the shadow is compared with the images.
+    :param stopped_only: its mappings that no shadow will have, as known before the stop. Comparing the shadow
+        with the images reveals any others.
     """
 
     def __init__(self, member: Member, folder: Path, stopped_only: Collection[tuple[int, int]]) -> None:
@@ -38,7 +37,7 @@ class TaskMemory:
         self._copied: CopiedPages | None = None
 
     def read_while_stopped(self) -> None:
-        """Read what no shadow will have. All that a take reads of memory in the usual pause."""
+        """Read what no shadow will have. A take normally reads no other memory in the pause."""
         if self._stopped_only:
             self._saved = save_regions(self.member.pid, sorted(self._stopped_only))
 
@@ -52,7 +51,7 @@ class TaskMemory:
         return [span for span in spans if span not in self._stopped_only]
 
     def copy_while_held(self) -> None:
-        """Copy all pages: there is no shadow. The stop is as long as that takes."""
+        """Copy all pages: there is no shadow. The stop lasts as long as that takes."""
         self._agree_with(procfs.vm_flags(self.member.pid))
         self._copied = CopiedPages(ProcessPages(self.member.pid, self._forkable(), saved=self._saved))
 
@@ -64,7 +63,7 @@ class TaskMemory:
 
         :param shadow: pid of its shadow; not used for a copied task.
         :raises ShadowDiedError: it is dead already.
-        :raises MappingChangedError: the shadow can't stand for the task.
+        :raises MappingChangedError: the shadow can't stand in for the task.
         """
         if self._copied is not None:
             return self._copied

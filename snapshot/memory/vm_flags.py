@@ -1,10 +1,10 @@
-"""The flags of mappings: known before the stop, given to criu, put right from the shadow.
+"""The flags of mappings: known before the stop, given to criu, corrected from the shadow.
 
-criu needs the VmFlags of /proc/PID/smaps, and the kernel walks all page tables to show them. So
-they are read while the job runs and handed to criu as a table (criu_cow_c/vmflags.h). A mapping
-may have changed between that look and the stop: the shadow is a copy of the stopped process with
-the same flags, and its smaps, read at leisure, are the last word. What can be corrected in the
-image is corrected; a change that a shadow can't follow loses the snapshot.
+criu needs the VmFlags of /proc/PID/smaps, and the kernel walks all page tables to show them. So they are read
+while the job runs and handed to criu as a table (criu_cow_c/vmflags.h). A mapping may have changed between
+that reading and the stop: the shadow is a copy of the stopped process with the same flags, and its smaps,
+read after the pause, is authoritative. We correct the image where possible; a change that a shadow can't
+follow loses the snapshot.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ Flags = Mapping[tuple[int, int], str]
 """VmFlags by (start, end)."""
 
 _MAP_FLAG = {"gd": 0x100, "nr": 0x4000, "ht": 0x40000}
-"""uapi/asm-generic/mman.h, uapi/asm-generic/mman-common.h; what criu notes (criu/proc_parse.c)."""
+"""uapi/asm-generic/mman.h, uapi/asm-generic/mman-common.h; what criu records (criu/proc_parse.c)."""
 _MADVICE = {"dc": 10, "sr": 2, "rr": 1, "dd": 16, "mg": 12, "hg": 14, "nh": 15, "wf": 18}
-"""MADV_ numbers of the flags that criu restores. 4.1 does not note `wf`, but restores all that it finds
+"""MADV_ numbers of the flags that criu restores. 4.1 does not record `wf`, but restores all that it finds
 (criu/pie/restorer.c)."""
 _STOPPED_ONLY = {"dc", "wf", "ht"}
 _MUST_AGREE = ("gd", "ht")
@@ -39,8 +39,8 @@ _MUST_AGREE = ("gd", "ht")
 
 
 class MappingChangedError(CwError):
-    """A mapping of the job changed between preflight and the stop in a way that a copy can't
-    follow; the snapshot is lost, the job runs on.
+    """A mapping of the job changed between preflight and the stop in a way that a copy can't follow; the
+    snapshot is lost, but the job keeps running.
 
     Fix: take again.
     """
@@ -76,7 +76,7 @@ class Foresight:
 
 
 def foresee(pid: int) -> Foresight:
-    """Look at a running process. Slow: walks its page tables."""
+    """Inspect a running process. Slow: walks its page tables."""
     flags = procfs.vm_flags(pid)
     stopped_only = set()
     files = set()
@@ -93,7 +93,7 @@ def put_right(folder: Path, ns_pid: int, shadow: Flags, saved: Collection[tuple[
     """Make a process's mm image agree with the flags of its shadow.
 
     :param saved: the mappings whose pages were read while the process was stopped.
-    :raises MappingChangedError: for what can't be put right.
+    :raises MappingChangedError: a difference can't be corrected.
     """
     path = folder / f"mm-{ns_pid}.img"
     (mm,) = images.load(path, "mm", "mm_entry")

@@ -1,8 +1,8 @@
 """Watching the memory that is left to a job while its shadows live.
 
 A shadow costs what the job rewrites. When that does not fit, the kernel kills the shadow and not the job
-(oom_score_adj 1000), but only after it has slowed the job down by looking for memory; so the shadows are
-dropped a little earlier. The snapshot is lost either way, the job is not.
+(oom_score_adj 1000), but only after it has slowed the job down by reclaiming memory; so the shadows are
+dropped a little earlier. The snapshot is lost either way, but the job survives.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
 
 _RESERVE_PARTS = 32
-"""One part in so many of the limit is left to the job ..."""
+"""The job keeps a reserve of the limit divided by this ..."""
 _LEAST_RESERVE = 16 << 20
 _LARGEST_RESERVE = 512 << 20
-"""... but so much at least and at most; and no more than half of what it had when it was stopped."""
+"""... within these bounds, and at most half of the headroom it had when it was stopped."""
 _FASTEST_WRITER = 8 << 30
-"""Bytes a second: more than a few processors can copy on write (about 1 GiB/s each)."""
+"""Bytes per second: more than a few CPUs can copy on write (about 1 GiB/s each)."""
 _LONGEST_WAIT = 0.25
 _SHORTEST_WAIT = 0.005
 
 
 class MemoryShortError(CwError):
-    """The memory left to the job ran short while its pages were read, so the shadows were dropped
-    before the kernel had to kill anybody; the snapshot is lost, the job runs on.
+    """The memory left to the job ran short while its pages were read, so the shadows were dropped before the
+    kernel had to kill a process; the snapshot is lost, but the job keeps running.
 
     Fix: raise the limit, take when the job writes less, or take with `--stop`, which needs no extra
     memory.
@@ -39,8 +39,8 @@ class MemoryShortError(CwError):
 
 
 class ShadowKilledForMemoryError(CwError):
-    """The job's memory ran out while its pages were read, and the kernel killed a shadow; the snapshot
-    is lost, the job runs on.
+    """The job's memory ran out while its pages were read, and the kernel killed a shadow; the snapshot is
+    lost, but the job keeps running.
 
     Fix: raise the limit, take when the job writes less, or take with `--stop`, which needs no extra
     memory.
@@ -56,13 +56,13 @@ def reserve(at_stop: MemoryGroup) -> int:
 
 
 def wait_seconds(spare: int) -> float:
-    """How long nobody has to look again when `spare` bytes may still be used."""
+    """How long the next check can wait when `spare` bytes are left."""
     return min(_LONGEST_WAIT, max(_SHORTEST_WAIT, spare / _FASTEST_WRITER))
 
 
 class MemoryWatch:
-    """Watches all limits of some processes. Made before they are stopped: what it sees then is compared
-    with what comes.
+    """Watches all memory limits of some processes. Create it before they stop: its first reading is the
+    baseline.
 
     :param pids: the processes of the job.
     """
@@ -76,7 +76,7 @@ class MemoryWatch:
         self._short: MemoryGroup | None = None
 
     def look(self) -> list[MemoryGroup]:
-        """The limits as they are now."""
+        """Read the current limits."""
         return cgroups.memory_groups(self._folders)
 
     def spare(self) -> int:
@@ -88,9 +88,9 @@ class MemoryWatch:
         return min(spare, key=lambda pair: pair[0])
 
     def start(self, drop: Callable[[], None]) -> None:
-        """Begin to watch.
+        """Start watching.
 
-        :param drop: called once, when a limit comes near.
+        :param drop: called once, when usage nears a limit.
         """
         self._thread = threading.Thread(target=self._watch, args=(drop,), name="memory watch", daemon=True)
         self._thread.start()
@@ -121,17 +121,17 @@ class MemoryWatch:
 
 
 def _hurry() -> None:
-    """Give all threads of this take the priority of its first one. One that waits for a processor in the
-    middle of a read holds the memory of a dead shadow (fs/proc/base.c, mem_rw), which the job needs now."""
+    """Give all threads of this take the priority of its first one. One that waits for a CPU in the middle of
+    a read holds the memory of a dead shadow (fs/proc/base.c, mem_rw), which the job needs now."""
     usual = os.getpriority(os.PRIO_PROCESS, os.getpid())
     for name in os.listdir("/proc/self/task"):
-        with suppress(OSError):  # it has ended
+        with suppress(OSError):  # it has exited
             os.sched_setscheduler(int(name), os.SCHED_OTHER, os.sched_param(0))
             os.setpriority(os.PRIO_PROCESS, int(name), usual)
 
 
 def killed_since(before: Iterable[MemoryGroup], after: Sequence[MemoryGroup]) -> list[str]:
-    """The groups in which the kernel has killed meanwhile, as evidence."""
+    """The groups in which the kernel has killed a process meanwhile, as evidence."""
     kills = {group.place: group.oom_kills for group in before}
     return [
         f"{group}, {group.oom_kills - kills[group.place]} killed"

@@ -1,4 +1,4 @@
-"""Giving a skeleton other addresses: the job is restored on other nodes than it was taken on.
+"""Rewriting a skeleton's addresses when the job is restored on different nodes.
 
 Addresses are in files.img alone, as words of network-order bytes read in host order: one for IPv4,
 four for IPv6 (images/sk-inet.proto, criu/sk-inet.c). The streams of TCP connections have none.
@@ -19,12 +19,12 @@ _WORD = struct.Struct("=I")
 
 
 class AddressMap:
-    """What the addresses of the earlier allocation are now, for one tree.
+    """Maps one tree's addresses from the earlier allocation to the new one.
 
     :param own: old addresses of the tree's node to those of its new node.
-    :param peers: old addresses of all nodes to new ones. Where several trees of one node were parted,
-        an address alone does not tell which of them is meant:
-    :param endpoints: `ADDRESS:PORT` of old to the new address, and goes before `peers`.
+    :param peers: old addresses of all nodes to new ones. If trees that shared a node are now apart, an
+        address alone is ambiguous.
+    :param endpoints: old `ADDRESS:PORT` to the new address; overrides `peers`.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class AddressMap:
         }
 
     def source(self, address: Address) -> Address:
-        """A local address of the tree. Those that are not mapped stay."""
+        """Map a local address of the tree. Unmapped addresses stay the same."""
         if (inner := _inner(address)) is not None:
             return _outer(self.source(inner))
         return self._own.get(address, address)
@@ -72,7 +72,7 @@ class AddressMap:
 
     @property
     def changes(self) -> bool:
-        """Whether anything is to be rewritten."""
+        """Whether anything needs rewriting."""
         tables = (self._own, self._peers)
         return any(old != new for table in tables for old, new in table.items()) or bool(self._endpoints)
 
@@ -91,12 +91,12 @@ def _outer(address: Address) -> IPv6Address:
 
 
 def to_words(address: Address) -> list[int]:
-    """As CRIU's images hold it."""
+    """Encode an address as in CRIU's images."""
     return [word for (word,) in _WORD.iter_unpack(address.packed)]
 
 
 def from_words(words: Sequence[int]) -> Address | None:
-    """None for what is no address: a socket that was never bound has none."""
+    """Decode an address; None if there is none, as for a socket that was never bound."""
     data = b"".join(_WORD.pack(word) for word in words)
     if len(data) == 4:
         return IPv4Address(data)
@@ -125,8 +125,8 @@ def rewrite(folder: Path, table: AddressMap) -> int:
 
 
 def pair(old: Iterable[str], new: Iterable[str]) -> dict[str, str]:
-    """Old addresses of an interface to new ones, by family and in their order. Those for which there is
-    none are left out."""
+    """Pair an interface's old addresses with new ones, by family and in order. Omits those without a
+    match."""
     table: dict[str, str] = {}
     for version in (4, 6):
         olds, news = (

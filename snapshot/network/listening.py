@@ -15,9 +15,9 @@ from cw_snapshot.snapshot.network.socket_peers import tcp_listeners
 
 
 def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
-    """What stands in the way of a job's listening TCP sockets in our network namespace.
+    """Obstacles to restoring a job's listening TCP sockets in our network namespace.
 
-    :param sockets: as :func:`cw_snapshot.snapshot.describe.sockets` told them at the take.
+    :param sockets: as :func:`cw_snapshot.snapshot.describe.sockets` recorded them at the take.
     """
     for local in sorted({s["local"] for s in sockets if s["kind"] == "tcp" and s["state"] == "listening"}):
         address, _, port = local.rpartition(":")
@@ -28,7 +28,7 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
                 Severity.REFUSAL,
                 "a TCP port that the job listens on is in use here",
                 f"{local}, {_holder(int(port))}",
-                "end the process that has it, or restore on another node",
+                "kill the process that holds it, or restore on another node",
             )
         elif error == errno.EADDRNOTAVAIL:
             yield Finding(

@@ -1,10 +1,10 @@
 """Keeping restored connections silent until their other ends exist.
 
-What a job had written and its kernel not yet sent criu gives to the new socket outside of repair mode
-(soccr/soccr.c, libsoccr_restore_queue): it is sent at once. Where the other end is not there yet its kernel
-answers with a reset, and the restore fails or the connection is lost. criu locks connections when it
-dumps, not when it restores. So the same lock is made before criu rebuilds a socket, and opened when all
-ends exist; what was dropped meanwhile TCP sends again.
+criu writes a job's unsent data to the new socket outside of repair mode (soccr/soccr.c,
+libsoccr_restore_queue): it is sent at once. If the other end does not exist yet, its kernel answers with a
+reset, and the restore fails or the connection is lost. criu locks connections when it dumps, not when it
+restores. So we install the same lock before criu rebuilds a socket, and remove it when all ends exist. TCP
+retransmits what was dropped meanwhile.
 
 The table has the name that criu's own would have: guards and `doctor` know it.
 """
@@ -27,11 +27,11 @@ _CLOSE, _LISTEN = 7, 10
 _CRIU_MARK = "0xc114"
 """Packets that criu makes itself, when it rebuilds a connection that was half closed (soccr/soccr.h)."""
 _NAME_LENGTH = 21
-"""criu cuts the table's name off at 31 characters, "inet CRIU-" among them (criu/netfilter.c)."""
+"""criu truncates the table's name to 31 characters, including "inet CRIU-" (criu/netfilter.c)."""
 
 
 class NetworkLockFailedError(CwError):
-    """The connections of the job could not be locked until they are all there: {why}
+    """The connections of the job could not be locked for the restore: {why}
 
     Fix: the nft program and the kernel module nf_tables are needed; `cw-snapshot doctor` checks both.
     """
@@ -50,7 +50,7 @@ class Connection:
 
 
 def connections(folder: Path) -> Iterator[Connection]:
-    """Those of a skeleton."""
+    """The TCP connections of a skeleton."""
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if not entry.HasField("isk") or entry.isk.proto != _TCP or entry.isk.state in (_CLOSE, _LISTEN):
             continue
@@ -67,12 +67,12 @@ def _plain(address: Address) -> Address:
 
 
 def table_name(run_id: str) -> str:
-    """As criu names it after the run that made the dump."""
+    """The name that criu derives from the run that made the dump."""
     return f"CRIU-{run_id[:_NAME_LENGTH]}"
 
 
 def rules(name: str, locked: Iterable[Connection]) -> str:
-    """The nft commands that make the table anew; pure. With nothing to lock they delete it."""
+    """The nft commands that recreate the table; pure. With nothing to lock they delete it."""
     lines = [f"add table inet {name}", f"delete table inet {name}"]
     found = sorted(set(locked), key=str)
     if not found:
@@ -104,8 +104,8 @@ def rules(name: str, locked: Iterable[Connection]) -> str:
 
 
 def lock(folder: Path) -> None:
-    """Lock the connections of a skeleton, in our network namespace, and have it forget whatever was led
-    elsewhere between the same ends.
+    """Lock a skeleton's connections in our network namespace, and clear any tracked redirection between the
+    same endpoints.
 
     :raises NetworkLockFailedError: they are not locked.
     """
@@ -113,7 +113,7 @@ def lock(folder: Path) -> None:
     if not locked:
         return
     _apply(rules(table_name(images.run_id(folder)), locked))
-    # After that: no packet makes them tracked again.
+    # Only after locking, so that no packet gets them tracked again.
     try:
         conntrack.forget((c.local, c.local_port, c.remote, c.remote_port) for c in locked)
     except conntrack.ConntrackError as error:
@@ -121,7 +121,7 @@ def lock(folder: Path) -> None:
 
 
 def unlock(folder: Path) -> None:
-    """Open what :func:`lock` has locked.
+    """Undo :func:`lock`.
 
     :raises NetworkLockFailedError: it is still locked.
     """

@@ -60,7 +60,8 @@ def _obstacle_in(fd: int) -> str:
 
 
 def _option(fd: int, level: int, name: int, size: int = 4) -> int | None:
-    """Not through a socket object: making one can set O_NONBLOCK, which the job's descriptor shares."""
+    """Read a socket option without a socket object: creating one can set O_NONBLOCK, which the job's
+    descriptor shares."""
     value = ctypes.c_int()
     failed = _LIBC.getsockopt(fd, level, name, ctypes.byref(value), ctypes.byref(ctypes.c_uint(size)))
     return None if failed else value.value

@@ -1,9 +1,9 @@
 """Connections that a restored job makes later to addresses of its earlier allocation.
 
-MASTER_ADDR in an environment, an address in some variable: they can't be rewritten. A table of nftables
-on the job's node sends what goes to an old address to the new one. Established connections go to new
-addresses, for their images were rewritten; no new address may be translated, also where it was an old
-one of somebody else: conntrack takes up a connection in its middle as a new one.
+We can't rewrite MASTER_ADDR in an environment, or an address in a variable. So an nftables table on the job's
+node redirects old addresses to new ones. Established connections already use new addresses, because their
+images were rewritten. A new address must never be translated, even if it was another node's old one:
+conntrack treats a connection that it picks up midstream as new.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.kernel import nft
 
 
 class TranslationFailedError(CwError):
-    """The table that leads old addresses to the new ones could not be made: {why}
+    """The table that redirects old addresses to the new ones could not be created: {why}
 
     Fix: nftables with nat is needed (kernel modules nft_nat and nf_conntrack).
     """
@@ -27,7 +27,7 @@ class TranslationFailedError(CwError):
 
 
 def rules(name: str, leads: Mapping[str, str]) -> str:
-    """The nft commands that make the table anew; pure. With nothing to translate they delete it."""
+    """The nft commands that recreate the table; pure. With nothing to translate they delete it."""
     lines = []
     pairs = [(ipaddress.ip_address(old), ipaddress.ip_address(new)) for old, new in leads.items()]
     # The priority of destination nat; nft knows its name in prerouting only (nft(8)).
@@ -51,7 +51,7 @@ _PREFIX = "cw-snapshot-"
 
 
 def table_name(job: str) -> str:
-    """Of a job, for all its trees on a node: letters that nft takes, and none that another job has."""
+    """A job's table name, shared by its trees on a node. It is valid for nft and unique to the job."""
     return _PREFIX + job.encode().hex()
 
 
@@ -67,7 +67,7 @@ def jobs_with_tables() -> list[str]:
 
 
 def install(name: str, leads: Mapping[str, str]) -> None:
-    """Make the table in our network namespace; one of an earlier restore is replaced, in one step.
+    """Create the table in our network namespace, atomically replacing one from an earlier restore.
 
     :raises TranslationFailedError: it was not made; nothing changed.
     """

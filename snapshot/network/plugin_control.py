@@ -1,8 +1,8 @@
-"""Speaking with the net plugin in a process (docs/internals/net-plugin.md).
+"""Talking to the net plugin in a process (docs/internals/net-plugin.md).
 
-Its control socket has a name in the network namespace of the process, and is found by what the process holds
-open: the name outlives a snapshot, pids and namespaces don't. Any user can bind such a name, and a job can
-answer anything: the listener is checked, and answers are limited in time, size and depth.
+Its control socket has a name in the network namespace of the process, and is found through the process's
+descriptors: the name outlives a snapshot, pids and namespaces don't. Any user can bind such a name, and a job
+can answer anything: the listener is checked, and answers are limited in time, size and depth.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from cw_snapshot.errors import CwError
 _ROW = re.compile(rb"^(?:\S+ +){6}(\d+) (@cwsnap-net-\d{1,20})$", re.MULTILINE)
 """Inode and name in /proc/net/unix (proc_net(5)), where other sockets' names may hold any bytes."""
 _LARGEST = 4 << 20
-"""Bytes of an answer: about 30,000 lanes."""
+"""Size limit of an answer in bytes: about 30,000 lanes."""
 _DEEPEST = 8
 _UCRED = struct.Struct("iII")
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -35,7 +35,7 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 class PluginSilentError(CwError):
     """The net plugin of process {pid} does not answer: {why}
 
-    Fix: the process may be stopped, or in the middle of a snapshot; ask again.
+    Fix: the process may be stopped, or in the middle of a snapshot; try again.
     """
 
 
@@ -47,7 +47,7 @@ class PluginRefusedError(CwError):
 
 
 def control_socket(pid: int) -> str | None:
-    """The name of a process's control socket; None: it does not use the plugin, or is gone."""
+    """The name of a process's control socket; None if it does not use the plugin, or is gone."""
     found = _find(pid)
     return found[1] if found else None
 
@@ -72,16 +72,16 @@ def _sockets(pid: int) -> Iterator[str]:
 
 
 def ask(pid: int, line: str, patience: timedelta = timedelta(seconds=5)) -> dict[str, Any] | None:
-    """One command to the plugin of a process; None when it has none.
+    """Send one command to the plugin of a process; None when it has none.
 
-    :param patience: for the whole answer.
+    :param patience: time limit for the whole answer.
     :raises PluginSilentError: there was no answer in time, or none that the plugin would give.
-    :raises PluginRefusedError: the plugin said why not.
+    :raises PluginRefusedError: the plugin refused and gave a reason.
     """
     found = _find(pid)
     if found is None:
         return None
-    # A thread of its own: it stays in the other namespace.
+    # Use a separate thread, because it stays in the other namespace.
     with ThreadPoolExecutor(1) as other:
         try:
             answer = other.submit(_exchange, pid, *found, line, patience).result()
@@ -107,7 +107,8 @@ def _exchange(pid: int, inode: str, name: str, line: str, patience: timedelta) -
         deadline = time.monotonic() + patience.total_seconds()
         connection.settimeout(patience.total_seconds())
         connection.connect("\0" + name[1:])
-        # Of the process that called listen(2), from which ours may have inherited the socket (unix(7)).
+        # Credentials of the process that called listen(2), from which ours may have inherited the socket
+        # (unix(7)).
         peer, uid, _ = _UCRED.unpack(
             connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
         )

@@ -45,7 +45,7 @@ class TcpConnection:
 
 
 def _address(text: str) -> tuple[str, int]:
-    """`0100007F:1F90`: 32-bit words in the order of this machine."""
+    """`0100007F:1F90`: 32-bit words in host byte order."""
     digits, port = text.split(":")
     words = [int(digits[i : i + 8], 16) for i in range(0, len(digits), 8)]
     address = ip_address(struct.pack(f"={len(words)}I", *words))

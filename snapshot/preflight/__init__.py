@@ -1,4 +1,4 @@
 """Findings about a job, its snapshot or this machine.
 
-Only looks: never stops or changes a job.
+Read-only: never stops or changes a job.
 """

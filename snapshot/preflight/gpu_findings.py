@@ -1,4 +1,4 @@
-"""What of a job's use of GPUs stands in the way of a take.
+"""Findings about GPU use that prevents a take.
 
 Sources: NVIDIA/cuda-checkpoint's README and issues, and users' measurements with drivers 580 and 595; we have
 not seen a real driver ourselves (docs/gpu.md).
@@ -22,13 +22,13 @@ from cw_snapshot.snapshot.preflight.rules import GPU_CODE, ProcessFacts
 _NCCL_THREADS = ("pt_nccl", "NCCL")
 _UVM = "/dev/nvidia-uvm"
 _IPC = "/dev/shm/cuda.shm."
-"""libcuda makes such a file for events and memory of several processes; NCCL's have one too."""
+"""libcuda makes such a file for events and memory shared by several processes; NCCL's have one too."""
 _HEARTBEAT = "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"
 _HEARTBEAT_SECONDS = 480
-"""If it is unset (torch/csrc/distributed/c10d/ProcessGroupNCCL.cpp)."""
+"""torch's default (torch/csrc/distributed/c10d/ProcessGroupNCCL.cpp)."""
 _START = "start the job with `cw-snapshot run --gpu`, or with the variables that docs/gpu.md names"
 _COPY_BYTES_PER_SECOND = 1e9
-"""The slowest that users report."""
+"""The slowest rate that users report."""
 
 
 def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
@@ -36,14 +36,17 @@ def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
 
 
 def findings(facts: Sequence[ProcessFacts], gpus: Sequence[Gpu]) -> list[Finding]:
-    """What is known to fail, of processes that use GPUs."""
+    """Findings about known failures of processes that use GPUs."""
     pids = CudaBackend.find(facts)
     using = [one for one in facts if one.member.pid in pids]
     copied = sum(gpu.used for gpu in gpus)
     found = [finding for one in using for finding in _about_process(one, copied)]
     found += [
         _refuse(
-            "gpu-mig", "the driver can't checkpoint processes on a divided GPU (MIG)", gpu.uuid, "disable MIG"
+            "gpu-mig",
+            "the driver can't checkpoint processes on a partitioned GPU (MIG)",
+            gpu.uuid,
+            "disable MIG",
         )
         for gpu in gpus
         if gpu.mig
@@ -54,8 +57,8 @@ def findings(facts: Sequence[ProcessFacts], gpus: Sequence[Gpu]) -> list[Finding
                 "gpu-mps",
                 "MPS runs here, and the driver can't checkpoint its clients",
                 f"pid {server} (nvidia-cuda-mps)",
-                "end it (`echo quit | nvidia-cuda-mps-control`) and start the job anew; `--force` if the job "
-                "is no client",
+                "stop it (`echo quit | nvidia-cuda-mps-control`) and restart the job; use `--force` if the"
+                " job is not a client",
             )
         )
     found += _about_memory(pids, copied)
@@ -71,16 +74,16 @@ def findings(facts: Sequence[ProcessFacts], gpus: Sequence[Gpu]) -> list[Finding
 
 
 def about_driver() -> Iterator[Finding]:
-    """Whether it can do it at all."""
+    """Check whether the driver can checkpoint at all."""
     why, fix = CudaBackend.lacking(Needs.CHECKPOINTS)
     if why:
         yield _refuse("gpu-driver", "the driver can't checkpoint processes", why, fix)
 
 
 def bystanders(facts: Sequence[ProcessFacts], pids: Collection[int]) -> list[Finding]:
-    """What the driver will not close, for it does not know these processes.
+    """Findings about device files that the driver won't close, because it does not know these processes.
 
-    :param pids: of those that have a GPU open and are no CUDA processes.
+    :param pids: processes that have a GPU open but don't use CUDA.
     """
     using = CudaBackend.find(facts)
     found = []
@@ -94,8 +97,8 @@ def bystanders(facts: Sequence[ProcessFacts], pids: Collection[int]) -> list[Fin
                 "gpu-inherited",
                 "a process has a GPU's device files open and does not use CUDA; criu can't dump them",
                 f"pid {one.member.pid} ({one.comm})" + (f", a child of pid {parent}" if forked else ""),
-                "data loaders: `multiprocessing_context='forkserver'` or `num_workers=0`; end what only "
-                "watches the GPUs",
+                "data loaders: `multiprocessing_context='forkserver'` or `num_workers=0`; kill processes "
+                "that only monitor the GPUs",
             )
         )
     return found
@@ -122,7 +125,7 @@ def _about_process(one: ProcessFacts, copied: int) -> Iterator[Finding]:
         yield Finding(
             "nccl-environment",
             Severity.WARNING,
-            "if the process uses NCCL after a restore, that may wait for ever or mix up its data",
+            "if the process uses NCCL after a restore, it may hang or mix up its data",
             f"{who} {', '.join(wrong)}",
             _START,
         )
@@ -131,7 +134,7 @@ def _about_process(one: ProcessFacts, copied: int) -> Iterator[Finding]:
             "cuda-ipc",
             "the process shares GPU memory or events with others, which the driver can't checkpoint",
             f"{who} {ipc[0]}",
-            "hand no CUDA tensors to other processes",
+            "don't pass CUDA tensors to other processes",
         )
     # The usual CUDA process has one at most.
     if sum(m.name == _UVM for m in one.mappings) > 1:
@@ -144,13 +147,13 @@ def _about_process(one: ProcessFacts, copied: int) -> Iterator[Finding]:
 
 
 def _environment(pid: int) -> dict[str, str]:
-    """With which a process was started."""
+    """The environment that a process started with."""
     words = describe.words(procfs.PROC / str(pid) / "environ")
     return dict(word.split("=", 1) for word in words if "=" in word)
 
 
 def _about_watchdog(environment: Mapping[str, str], who: str, copied: int) -> Iterator[Finding]:
-    """torch ends a process whose watchdog makes no progress, and in a take none of its threads does."""
+    """torch kills a process whose watchdog makes no progress, and in a take none of its threads does."""
     told = environment.get(_HEARTBEAT, "")
     limit = int(told) if told.isdigit() else _HEARTBEAT_SECONDS
     pause = 2 * copied / _COPY_BYTES_PER_SECOND
@@ -158,14 +161,14 @@ def _about_watchdog(environment: Mapping[str, str], who: str, copied: int) -> It
         yield Finding(
             "gpu-watchdog",
             Severity.WARNING,
-            f"torch may end the process after the pause, which can last {pause:.0f} s",
+            f"torch may kill the process after the pause, which can last {pause:.0f} s",
             f"{who} {_HEARTBEAT} is {limit}",
             _START,
         )
 
 
 def mps_server(clients: Sequence[int], processes: Path = procfs.PROC) -> int | None:
-    """Pid of a server of MPS, or of what starts one. Which processes are its clients can't be seen.
+    """Pid of an MPS server, or of the daemon that starts one. We can't see which processes are its clients.
 
     :param clients: pids of the job. Anybody can take the name, so only root and the job's users count.
     """
@@ -191,5 +194,5 @@ def _about_memory(pids: Sequence[int], needed: int) -> Iterator[Finding]:
             "gpu-host-memory",
             "the job's GPU memory does not fit into the host memory that is left",
             f"up to {needed >> 20} MiB are on GPUs, {left >> 20} MiB are left",
-            "raise the job's memory limit, or end what else uses memory",
+            "raise the job's memory limit, or free memory elsewhere",
         )

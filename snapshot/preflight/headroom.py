@@ -19,7 +19,7 @@ from cw_snapshot.snapshot.memory.watch import reserve
 from cw_snapshot.snapshot.work_folder import PARENT
 
 _CLONES = 2
-"""Tasks that are there at the same time while a shadow is made: the middle and the shadow."""
+"""Tasks that exist at the same time while a shadow is made: the intermediate clone and the shadow."""
 _CLONE_BYTES = 256 << 10
 """Kernel memory of one clone besides page tables: stack, task, mappings."""
 _MIB = 1 << 20
@@ -36,8 +36,8 @@ _IMAGE_BASE_BYTES = 8 << 20
 
 
 class NoRoomToCopyError(CwError):
-    """No shadow could be made, and the pages of the job do not fit into the memory that is left
-    ({needed} MiB needed, {available} MiB available); the job runs on.
+    """No shadow could be made, and the pages of the job do not fit into the memory that is left ({needed} MiB
+    needed, {available} MiB available); the job keeps running.
 
     Fix: see `take --plan` for why no shadow could be made; raise that limit.
     """
@@ -53,14 +53,14 @@ class Needs:
     rewritable: int
     """Private memory: what the shadows cost when the job rewrites it all."""
     clone: int
-    """At once, in the stop, in the job's memory group: page tables, and pinned memory, which a fork copies
-    (mm/memory.c, copy_present_page)."""
+    """Charged immediately, during the stop, to the job's memory group: page tables, and pinned memory, which
+    a fork copies (mm/memory.c, copy_present_page)."""
     images: int
     """On the tmpfs of the work folder: shared memory, unlinked files and the skeleton."""
 
 
 def needs(facts: JobFacts) -> Needs:
-    """What the facts of a running tree come to."""
+    """Compute the needs from the facts of a running tree."""
     return Needs(
         processes=facts.processes,
         rewritable=facts.private_bytes,
@@ -75,7 +75,7 @@ def needs(facts: JobFacts) -> Needs:
 
 
 def clone_bytes(tree: Tree) -> int:
-    """:attr:`Needs.clone` alone, which is quickly seen."""
+    """:attr:`Needs.clone` alone, which is quick to compute."""
     total = 0
     for member in tree.living:
         with suppress(ProcessGoneError):
@@ -109,7 +109,7 @@ def about_memory(need: Needs, groups: Sequence[MemoryGroup], *, goes_on: bool) -
             "memory-headroom",
             Severity.WARNING,
             "if the job rewrote all its memory while its pages are read, it would reach its memory limit; "
-            "the shadows are dropped before, and the snapshot is lost, the job is not",
+            "the shadows would be dropped first, which loses the snapshot but not the job",
             f"{tight}; private memory {need.rewritable // _MIB} MiB",
             "raise the limit, or take with `--stop`",
         )
@@ -137,7 +137,7 @@ def about_memory(need: Needs, groups: Sequence[MemoryGroup], *, goes_on: bool) -
 
 
 def about_pids(need: Needs, groups: Sequence[PidsGroup]) -> Iterator[Finding]:
-    """Where the clones don't fit the pages are read during the pause."""
+    """If the clones don't fit, the pages are read during the pause."""
     for group in groups:
         if group.limit - group.tasks < _CLONES * need.processes:
             yield Finding(
@@ -151,7 +151,7 @@ def about_pids(need: Needs, groups: Sequence[PidsGroup]) -> Iterator[Finding]:
 
 
 def about_images(need: Needs, tmpfs: int | None, available: int) -> Iterator[Finding]:
-    """The pause writes to a tmpfs, which must not run full in the middle.
+    """The pause writes to a tmpfs, which must not fill up midway.
 
     :param tmpfs: bytes free there; None when it has no limit.
     """

@@ -1,6 +1,6 @@
 """Whether this machine can take and restore snapshots: findings with evidence and fix.
 
-Checks that pass are findings too, so that a report shows what was looked at.
+Checks that pass are findings too, so that a report shows what was checked.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _DRIVERS: dict[type[GpuBackend], Path] = {
     CudaBackend: Path("/proc/driver/nvidia"),
     AmdBackend: Path("/dev/kfd"),
 }
-"""What is there when a vendor's driver is."""
+"""Paths that exist if a vendor's driver is present."""
 
 CAPABILITIES = {
     "chown": (0, "files of a restored job get the wrong owner"),
@@ -53,7 +53,7 @@ CAPABILITIES = {
     "mknod": (27, "deleted device nodes can't be restored"),
     "checkpoint_restore": (40, "pids can't be chosen at restore"),
 }
-"""Number (linux/capability.h) and what its lack costs."""
+"""Each capability's number (linux/capability.h), and what fails without it."""
 
 _ESSENTIAL = {"sys_ptrace", "sys_admin", "net_admin", "sys_time", "sys_chroot"}
 
@@ -80,7 +80,7 @@ def check_capabilities() -> Iterable[Finding]:
     effective = int(procfs.status(os.getpid())["CapEff"], 16)
     missing = {name: cost for name, (bit, cost) in CAPABILITIES.items() if not effective >> bit & 1}
     if not missing:
-        yield _ok("capabilities", "all capabilities that are used are there")
+        yield _ok("capabilities", "all needed capabilities are present")
     for name, cost in missing.items():
         make = _fail if name in _ESSENTIAL else _warn
         fix = f"grant CAP_{name.upper()} (systemd: CapabilityBoundingSet=, containers: capabilities.add)"
@@ -196,7 +196,7 @@ def check_programs() -> Iterable[Finding]:
     if shutil.which("nsenter") is None:
         yield _fail("nsenter", "the program nsenter is missing", fix="apt-get install util-linux")
     else:
-        yield _ok("nsenter", "nsenter is there")
+        yield _ok("nsenter", "nsenter is installed")
 
 
 def check_forced_writes() -> Finding:
@@ -257,7 +257,7 @@ def check_limits() -> Iterable[Finding]:
 
 
 def check_gpus() -> Iterable[Finding]:
-    """Nothing on a machine without a GPU's driver."""
+    """Check the GPU driver; no findings on a machine without one."""
     for backend in (backend for backend, sign in _DRIVERS.items() if sign.exists()):
         why, fix = backend.lacking(Needs.CHECKPOINTS)
         if why:

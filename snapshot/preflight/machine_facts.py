@@ -1,4 +1,4 @@
-"""What a bug report tells of the machine. Facts that are not there are None."""
+"""Machine facts for a bug report. Unavailable facts are None."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def cgroup_kind(mounts: str) -> str:
 
 
 def machine() -> dict[str, Any]:
-    """Processor, memory, cgroups and the settings of the kernel that matter here."""
+    """CPU, memory, cgroups and the settings of the kernel that matter here."""
     cpuinfo = _text("/proc/cpuinfo") or ""
     memory = procfs.meminfo()
     return {
@@ -53,7 +53,7 @@ def machine() -> dict[str, Any]:
 
 
 def versions() -> dict[str, str | None]:
-    """Of everything that a take and a restore are made of, but for cw-snapshot itself."""
+    """Versions of everything that takes and restores depend on, except cw-snapshot itself."""
     release = (_text("/etc/os-release") or "").splitlines()
     pretty = next((x.partition("=")[2].strip('"') for x in release if x.startswith("PRETTY_NAME=")), None)
     criu = find_criu()

@@ -1,4 +1,4 @@
-"""What would stand in the way of a snapshot's restore, found by its own take.
+"""Finding, during the take, what would prevent the snapshot's restore.
 
 The restore's rules are applied to the records of the stop twice: on this machine as it is, and as if
 /tmp, /run and /dev/shm were empty. What the job has written since does not count, nor do its own ports and
@@ -71,9 +71,9 @@ def findings(
 ) -> list[Finding]:
     """Warnings about a snapshot's files and folders.
 
-    :param root: the job's file system root as we reach it.
+    :param root: our path to the job's file system root.
     :param outputs: where the root's stdout and stderr go.
-    :param goes_on: the job runs on after the take.
+    :param goes_on: the job keeps running after the take.
     """
     paths = {record.path for record in files}
     found = [each for r in leading(files) for each in _about_file(r, root, paths, outputs, goes_on)]
@@ -136,7 +136,7 @@ def foreseen(tree: Tree, *, goes_on: bool) -> list[Finding]:
     places = [*place_evidence.temporary(facts.tmpdir, root, facts.began, facts.uid), *places]
     places = place_evidence.read(places, root, facts.began, files)
     found = findings(files, places, root, outputs_of(facts.stdio), goes_on=goes_on)
-    return [f for f in found if f.code != NOT_RESTORABLE]  # a running job moves under our eyes
+    return [f for f in found if f.code != NOT_RESTORABLE]  # a running job keeps changing
 
 
 def _as_carried(files: Sequence[FileRecord], chosen: Sequence[FileRecord]) -> list[FileRecord]:

@@ -32,7 +32,7 @@ _PLAIN_DEVICES = {"null", "zero", "full", "random", "urandom", "kmsg", "tty", "p
 """Character devices of /dev that criu dumps by path."""
 
 GPU_CODE = "gpu"
-"""Of findings about NVIDIA's devices."""
+"""The code of findings about NVIDIA devices."""
 
 _UNSUPPORTED_ANON = {
     "[userfaultfd]": ("userfaultfd", "criu can't dump a userfaultfd"),
@@ -42,14 +42,14 @@ _UNSUPPORTED_ANON = {
 
 
 _MEMORY_PARTS = 4
-"""A file that lives in memory may have one part in so many of the available memory: it is copied."""
+"""A file in memory gets copied, so it may use at most the available memory divided by this."""
 
 
 class PreflightRefusedError(CwError):
     """The job can't be snapshotted as it is; it was not touched.
 
-    Fix: see each finding. `take --force` tries anyway, except across a container's border or where it would
-    stop this command or the machine; a dump that fails lets the job go on.
+    Fix: see each finding. `take --force` tries anyway, except across a container boundary or where it would
+    stop this command or the machine. If the dump fails, the job resumes.
     """
 
     exit_code = ExitCode.REFUSED
@@ -64,8 +64,8 @@ def inspect(
 ) -> list[Finding]:
     """All findings about a job, the worst first.
 
-    :param job: its size, as a prediction takes it.
-    :param goes_on: it is to run while its shadows live (not with `--stop`).
+    :param job: the job's size, as used for predictions.
+    :param goes_on: the job will run while its shadows live (not with `--stop`).
     """
     findings = [*_about_root(tree), *_about_main_threads(tree)]
     if findings:
@@ -155,7 +155,7 @@ def _about_target(target: str, evidence: str) -> Iterator[Finding]:
             GPU_CODE,
             "the job uses GPUs",
             evidence,
-            "read docs/gpu.md, then say `--gpu`, or `gpu: true` in a policy",
+            "read docs/gpu.md, then pass `--gpu`, or set `gpu: true` in a policy",
         )
     elif target.startswith(AmdBackend.devices):
         why, fix = AmdBackend.lacking(Needs.CHECKPOINTS)
@@ -235,7 +235,7 @@ def _about_root(tree: Tree) -> Iterator[Finding]:
     if tree.root.pid <= 2 or kernel_s == "1":
         yield _refuse(
             "not-a-job",
-            "this is the init or a thread of the kernel",
+            "this is init or a kernel thread",
             f"pid {tree.root.pid} ({procfs.read_stat(tree.root.pid).comm})",
             "name the job's root process",
         )
@@ -251,12 +251,12 @@ def _about_main_threads(tree: Tree) -> Iterator[Finding]:
                     "main-thread-exited",
                     "the main thread has ended while others run; criu can't dump that",
                     f"pid {member.pid} ({stat.comm})",
-                    "end the process, or don't call pthread_exit() from main()",
+                    "kill the process, or don't call pthread_exit() from main()",
                 )
 
 
 def _about_orphans(tree: Tree) -> Iterator[Finding]:
-    """Processes of the job that its root has lost: criu dumps what hangs below one root."""
+    """Find processes of the job that are no longer below its root. criu dumps only one root's descendants."""
     try:
         init = procfs.read_stat(tree.root.pid).ppid
         if (
@@ -279,5 +279,5 @@ def _about_orphans(tree: Tree) -> Iterator[Finding]:
                 "orphan",
                 "a process of the job has left its tree and would be lost",
                 f"pid {pid} ({stat.comm})",
-                "let it end, or start it in the foreground",
+                "wait for it to exit, or start it in the foreground",
             )

@@ -1,7 +1,7 @@
 """Threads in a blocking transfer that a stop would cut short.
 
-A call that has moved some bytes when a signal comes returns their number, also for SIGSTOP (signal(7),
-"Interruption of system calls"). Entering it anew would move them twice, so all we can do is say so.
+A call that has moved some bytes when a signal arrives returns that count, even for SIGSTOP (signal(7),
+"Interruption of system calls"). Restarting it would move them twice, so all we can do is warn.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def findings(one: ProcessFacts) -> Iterator[Finding]:
                 Severity.WARNING,
                 "a thread waits in a transfer that the pause may end with fewer bytes than it asked for",
                 f"{one.who} thread {tid} in {call} on fd {fd} -> {streams[fd]}",
-                "none is needed if the program goes on with the rest, as sendall() and buffered files do; "
+                "none is needed if the program transfers the rest, as sendall() and buffered files do; "
                 "otherwise make it check the count",
             )
 

@@ -39,7 +39,7 @@ def findings(tree: Tree, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
         yield Finding(
             "too-many-connections",
             Severity.REFUSAL,
-            f"criu can hold {_MOST_CONNECTIONS} connected TCP sockets, and dies of many more",
+            f"criu can hold {_MOST_CONNECTIONS} connected TCP sockets, and crashes with many more",
             f"{connected} in the tree of pid {tree.root.pid}",
             "close some before the take",
         )
@@ -51,7 +51,7 @@ def findings(tree: Tree, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
             f"{holder[connection.inode]} {connection}",
         )
     if procfs.namespace(tree.root.pid, "net") != procfs.namespace(os.getpid(), "net"):
-        return  # criu refuses by itself what is not seen here
+        return  # criu itself refuses any that we miss
     kinds = unix_sockets(tree.root.pid)
     for inode, peer in unix_peers().items():
         if inode in holder and peer not in holder and kinds.get(inode) == SOCK_STREAM:

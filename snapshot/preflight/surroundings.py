@@ -1,4 +1,4 @@
-"""What around a job's processes criu can't take along: namespaces, root folders, and parents that watch."""
+"""The surroundings of a job that criu can't capture: namespaces, root folders, and parents that watch it."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
 
 
 def findings(tree: Tree) -> Iterator[Finding]:
-    """Findings about the places of a tree's processes. Those that end meanwhile are left out."""
+    """Findings about the places of a tree's processes. Those that exit meanwhile are left out."""
     gone = (ProcessGoneError, PermissionError, FileNotFoundError, ProcessLookupError)
     yield from _about_seccomp(tree)
     with suppress(*gone):
@@ -68,7 +68,7 @@ def _about_namespaces(member: Member, root: dict[str, int]) -> Iterator[Finding]
             f"a process of the job lives in another {' and '.join(differing)} namespace than its root, "
             "which would be lost",
             _who(member.pid),
-            "let it end, or start it without unshare, containers and sandboxes",
+            "wait for it to exit, or start it without unshare, containers and sandboxes",
         )
     folder = os.readlink(PROC / str(member.pid) / "root")
     if folder != "/":
@@ -81,7 +81,7 @@ def _about_namespaces(member: Member, root: dict[str, int]) -> Iterator[Finding]
 
 
 def _about_seccomp(tree: Tree) -> Iterator[Finding]:
-    """criu suspends a filter only where a task has one, as those of `run` do; the shadow maker always."""
+    """criu suspends a filter only if a task has one, as those of `run` do; the shadow maker always does."""
 
     def filtered(member: Member) -> bool:
         with suppress(ProcessGoneError):
@@ -108,7 +108,7 @@ def _about_init(root: Member) -> Iterator[Finding]:
     if root.ns_pid == 1:
         yield _refuse(
             "namespace-init",
-            "the job's root is pid 1 of a pid namespace, which a restore can't bring back",
+            "the job's root is pid 1 of a pid namespace, which a restore can't recreate",
             _who(root.pid),
             "name a process below it, or start the job with `cw-snapshot run`",
         )
@@ -130,7 +130,7 @@ def _about_mounts(root: Member) -> Iterator[Finding]:
 
 
 def _about_parent(root: Member) -> Iterator[Finding]:
-    """A shell with job control in the foreground of which the job runs sees it stop, and goes on
+    """If the job runs in the foreground of a shell with job control, the shell sees it stop and continues
     without it."""
     parent = procfs.read_stat(root.pid).ppid
     # When it waits for this very command, the job is not in its foreground.
@@ -144,7 +144,7 @@ def _about_parent(root: Member) -> Iterator[Finding]:
                 yield _refuse(
                     "watching-parent",
                     "the job's parent waits for it to stop (a shell with job control, for one), and would "
-                    "go on without it",
+                    "continue without it",
                     f"{_who(parent)} thread {tid}, parent of {_who(root.pid)}",
                     "start the job with `cw-snapshot run`, or with `setsid` and `&`",
                 )
