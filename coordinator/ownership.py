@@ -17,6 +17,7 @@ from functools import cache
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel.trusted_paths import is_foreign
 
 _MOST_LINKS = 40
 """As the kernel's MAXSYMLINKS."""
@@ -29,11 +30,6 @@ class UntrustedPathError(CwError):
     """
 
     exit_code = ExitCode.NOT_PERMITTED
-
-
-def is_foreign(seen: os.stat_result) -> bool:
-    """Whether the owner is neither root nor the caller, who may have come through sudo."""
-    return seen.st_uid not in (0, os.getuid()) and str(seen.st_uid) != os.environ.get("SUDO_UID")
 
 
 def other_writers(seen: os.stat_result) -> str:

@@ -11,7 +11,8 @@ from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from cw_snapshot.coordinator.ownership import UntrustedPathError, check_way, is_foreign, warn
+from cw_snapshot.coordinator.ownership import UntrustedPathError, check_way, warn
+from cw_snapshot.snapshot.kernel.trusted_paths import is_foreign
 
 _OURS = frozenset(
     {"jobs", "trees", "cluster-jobs", "operations", "policy", "drills", "known-repositories"}

@@ -84,6 +84,7 @@ def root_facts(root: Member) -> RootFacts:
     stat = procfs.read_stat(root.pid)
     since_boot = stat.starttime / os.sysconf("SC_CLK_TCK")
     began = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + since_boot
+    began -= 0.02  # file times lag the clock by up to a tick (time(7))
     with suppress(ValueError):
         began = min(began, int(_variable(stat.ppid, BEGAN)))
     uid = int(procfs.status(root.pid)["Uid"].split()[0])

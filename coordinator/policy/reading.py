@@ -11,10 +11,11 @@ from pathlib import Path
 import yaml
 from pydantic import ValidationError
 
-from cw_snapshot.coordinator.ownership import check_way, is_foreign
+from cw_snapshot.coordinator.ownership import check_way
 from cw_snapshot.coordinator.policy.document import PolicyDocument
 from cw_snapshot.coordinator.yaml_text import Place, YamlError, read_yaml
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel.trusted_paths import is_foreign
 
 _LARGEST = 1 << 20
 _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import stat
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -26,6 +27,7 @@ _SCRIPT = """\
 # The job lives as long as this script: SIGTERM, or Ctrl-C, ends both. CRIU names another criu, with options
 # if needed; HOLD names a file that the rebuilt job waits for before it resumes.
 set -eu
+umask 022
 cd "$(dirname "$0")"
 
 # criu calls this script, too, at each of its stages.
@@ -51,13 +53,15 @@ exec 8>running
 flock --nonblock 8 || fail "the job that was restored here runs still"
 rm -f rebuilt
 
-# direct PATH: root follows no symbolic link that a user has made.
+# direct PATH [UID...]: root follows no user's symbolic link, and what is there has one of these owners.
 direct() {{
-    path=$1
-    while [ -n "$path" ]; do
-        [ ! -L "$path" ] || [ "$(stat -c %u -- "$path")" = 0 ] || fail "$path is a user's symbolic link"
-        path=${{path%/*}}
-    done
+    path=$1 && shift
+    if namei -mo -- "$path" 2>/dev/null | grep '^ *lrwx' | grep -qv '^ *l[rwx]*  *root '; then
+        fail "$path leads through a user's symbolic link"
+    fi
+    [ $# != 0 ] && [ -e "$path" ] || return 0
+    uid=$(stat -L -c %u -- "$path")
+    case " $* " in *" $uid "*) ;; *) fail "$path belongs to uid $uid, and belonged to uid $1" ;; esac
 }}
 
 # trusted WHAT: more than the job's owner may do.
@@ -183,8 +187,9 @@ def _file_lines(tree: PlainTree) -> list[str]:
     """All checks, then all changes. Every word is quoted."""
     files, places = leading(tree.files), place_evidence.of_metadata(tree.metadata)
     checks = [shlex.join(["trusted", line]) for line in tree.privileges]
-    paths = [record.path for record in files] + [place.path for place in places]
-    checks += [shlex.join(["direct", path]) for path in paths]
+    owners = {p.path: [p.uid, 0] if p.mode else [] for p in places}
+    owners |= {r.path: [r.uid] if r.writable or not r.mode & stat.S_IROTH else [r.uid, 0] for r in files}
+    checks += [shlex.join(["direct", path, *map(str, uids)]) for path, uids in owners.items()]
     changes = [
         shlex.join(["folder", f"{p.mode & _PERMISSIONS or 0o700:o}", f"{p.uid}:{p.gid}", p.path])
         for p in places

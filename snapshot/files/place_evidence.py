@@ -99,7 +99,17 @@ def _bound(usk: Any) -> str:
     accepted = usk.type != _SOCK_DGRAM and usk.state == _ESTABLISHED
     if not name or usk.name[:1] == b"\0" or usk.deleted or accepted or usk.uflags & _EXTERNAL:
         return ""
-    return os.path.normpath(PurePosixPath("/", usk.name_dir, name))
+    return _resolved(os.path.normpath(PurePosixPath("/", usk.name_dir, name)), usk.file_perms.uid)
+
+
+def _resolved(socket: str, uid: int) -> str:
+    """A socket's name is what the job passed to bind(2), links included. A user's socket may follow any link
+    into a folder of that user's; other links stay in the path, to be checked like all."""
+    path = Path(socket)
+    with suppress(OSError, RuntimeError):  # gone, or a loop
+        if uid and path.parent.stat().st_uid == uid:
+            return str(path.parent.resolve() / path.name)
+    return socket
 
 
 def temporary(tmpdir: str, root: Path, began: float, uid: int) -> list[Place]:
@@ -191,7 +201,9 @@ def of_metadata(metadata: Mapping[str, Any]) -> list[Place]:
     found = {path: Place(path, Need.FOLDER) for path in metadata["directories"]}
     uid = metadata["processes"][0].get("uid", 0)
     for socket in metadata["sockets"]:
-        above = str(PurePosixPath(socket["local"]).parent)
+        above = str(
+            PurePosixPath(_resolved(socket["local"], uid) if socket["local"][:1] == "/" else "").parent
+        )
         if socket["kind"] == "unix" and is_volatile(above):  # whether criu needs it is not known
             found.setdefault(above, Place(above, Need.ABOVE, uid=uid, made=True))
     return list(found.values())

@@ -60,9 +60,7 @@ def decide_all(places: Iterable[Place]) -> list[Decision]:
         try:
             now = look(place.path)
             act, why = decide(place, now.st_mode, busy=place.path in listeners)
-            if (
-                place.volatile and place.mode and now.st_uid not in (0, place.uid)
-            ):  # anybody could create it first
+            if place.mode and now.st_uid not in (0, place.uid):
                 act, why = Act.REFUSE, f"it belongs to uid {now.st_uid}, and belonged to uid {place.uid}"
         except FileNotFoundError:
             act, why = decide(place, None)

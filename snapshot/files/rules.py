@@ -161,7 +161,7 @@ def _difference(record: FileRecord, now: FileNow) -> str:
         if not now.build_id:
             return f"no build-id can be read from it, and it had one ({record.build_id})"
         return "" if now.build_id == record.build_id else f"it is another build ({now.build_id})"
-    if now.same_prefix or (now.mtime_ns == record.mtime_ns and record.times_tell):
+    if now.same_prefix or (now.same_prefix is None and now.mtime_ns == record.mtime_ns and record.times_tell):
         return ""
     if now.same_prefix is None:
         return _unknown(record)

@@ -67,13 +67,15 @@ def _found(record: FileRecord, file: Held) -> FileNow:
 
 def foreign(record: FileRecord, now: os.stat_result) -> str:
     """Why root must not give the job this file instead of the recorded one; empty if it may."""
-    if not record.ino or (not record.writable and now.st_mode & stat.S_IROTH):
-        return ""  # nothing to compare with, or nothing to gain
+    if not record.ino:
+        return ""  # the take could not inspect it
+    if not record.writable and now.st_uid == 0 and now.st_mode & stat.S_IROTH:
+        return ""  # root's public copy: no user has forged it, and none gains access
     fresh_log = record.sequential and (now.st_uid, now.st_size, now.st_nlink) == (0, 0, 1)  # by logrotate
     if now.st_uid != record.uid and not fresh_log:
         return f"it belongs to uid {now.st_uid}, and belonged to uid {record.uid}"
-    if record.writable and now.st_ino != record.ino and now.st_nlink > 1:
-        return f"it is a hard link to another file now (inode {now.st_ino}, was {record.ino})"
+    if record.writable and now.st_uid == 0 and now.st_ino != record.ino and now.st_nlink > 1:
+        return "it is now a hard link to another file of root's; if that is right, replace it with a copy"
     return ""
 
 

@@ -124,7 +124,12 @@ def _open(name: str, folder: int, make: int | None) -> int:
     return os.open(name, _HOLD, dir_fd=folder)
 
 
+def is_foreign(seen: os.stat_result) -> bool:
+    """Whether the owner is neither root nor the caller, who may have come through sudo."""
+    return seen.st_uid not in (0, os.getuid()) and str(seen.st_uid) != os.environ.get("SUDO_UID")
+
+
 def _is_ours(link: os.stat_result, folder: os.stat_result) -> bool:
     """Whether only root or we could have put the link there."""
     closed = not folder.st_mode & _OTHERS_WRITE or folder.st_mode & stat.S_ISVTX
-    return {link.st_uid, folder.st_uid} <= {0, os.geteuid()} and bool(closed)
+    return bool(closed) and not is_foreign(link) and not is_foreign(folder)

@@ -28,6 +28,7 @@ from cw_snapshot.snapshot.files.survey import observe, outputs_of
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.tree import Tree, root_folder
+from cw_snapshot.snapshot.kernel.trusted_paths import ForeignLinkError, look
 
 NOT_RESTORABLE = "not-restorable"
 """Code of the findings for which `take --stop` leaves the job alive."""
@@ -82,6 +83,13 @@ def findings(
         for place in places
         if place.volatile and (place.entries or place_restore.decide(place, None)[0] is Act.REFUSE)
     ]
+    for place in places:
+        try:
+            look(place.path, root)
+        except ForeignLinkError as error:
+            found.append((NOT_RESTORABLE, f"{place.path}: {error.strerror}"))
+        except OSError:  # what the running job removes, a restore recreates or reports
+            continue
     return [
         Finding(code, Severity.WARNING, _WARNINGS[code][0], evidence, _WARNINGS[code][1])
         for code, evidence in found

@@ -73,6 +73,35 @@ def test_links_in_the_place_of_a_file(engine: Engine, home: Path, mode: str) -> 
     assert [path.read_text() for path in vault.iterdir()] == [ROOTS]
 
 
+def test_a_strangers_lookalike_of_a_script(engine: Engine, home: Path) -> None:
+    script = home / "script"
+    script.write_text("echo began; sleep 600\n")
+    engine.job("job", ["sh", script])
+    eventually("it runs", lambda: engine.log("job"))
+    engine.take("job", "--stop")
+    as_user(home, "sed s/sleep/touch/ script > new; touch -r script new; mv -f new script")
+    assert f"belongs to uid {NOBODY}" in refusal(engine)
+    engine.ok("repo", "export", "latest:job", engine.folder / "plain")
+    (plain,) = engine.folder.glob("plain/*/restore.sh")
+    done = subprocess.run(
+        [plain], env={**os.environ, "CRIU": "true"}, capture_output=True, text=True, check=False
+    )
+    assert f"belongs to uid {NOBODY}" in done.stderr
+    os.chown(script, 0, 0)
+    assert "content has changed" in refusal(engine)
+
+
+def test_a_socket_behind_the_users_own_link(engine: Engine, home: Path) -> None:
+    as_user(home, "ln -s work tmp")
+    taken(
+        engine, home, f"import socket; s = socket.socket(socket.AF_UNIX); s.bind('{home}/tmp/s'); s.listen()"
+    )
+    engine.restore("latest:job")
+    engine.stop("job")
+    as_user(home, "ln -sfn ../vault tmp")
+    assert "symbolic link" in refusal(engine)
+
+
 def test_roots_own_link_is_followed_and_a_tail_is_private(engine: Engine, home: Path) -> None:
     taken(engine, home, "out = open('work/out', 'w')")
     as_user(home, "echo later >> work/out")
