@@ -24,7 +24,7 @@ class ShadowMakerFailedError(CwError):
 
 
 class PauseExceededError(CwError):
-    """The job stood still for {seconds:.2f} s, longer than the {allowed:g} s of --max-pause.
+    """The job was paused for {seconds:.2f} s, longer than the {allowed:g} s of --max-pause.
 
     Fix: check whether this machine was suspended or overloaded, and whether the job's peers timed out; then
     take again.

@@ -50,7 +50,7 @@ case "${{HOLD:-/}}" in /*) ;; *) fail "HOLD must be a path that begins with /" ;
 [ -z "${{HOLD:-}}" ] || [ ! -e "$HOLD" ] || fail "$HOLD already exists; the job would not wait"
 # criu would steal the sockets of a running job. It holds the lock, too.
 exec 8>running
-flock --nonblock 8 || fail "the job that was restored here runs still"
+flock --nonblock 8 || fail "the job that was restored here is still running"
 rm -f rebuilt
 
 # direct PATH [UID...]: root follows no user's symbolic link, and what is there has one of these owners.

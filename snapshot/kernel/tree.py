@@ -37,7 +37,7 @@ class TreeGoneError(CwError):
 
 
 class StopTimeoutError(CwError):
-    """The job's tasks did not stop within {limit_ms:.0f} ms on any try; the job was let go at once.
+    """The job's tasks did not stop within {limit_ms:.0f} ms on any try; the job was resumed at once.
 
     Fix: these tasks were busy in the kernel (state D: disk or vfork) or are being continued by somebody else;
     try again, or inspect them with `ps -o pid,stat,wchan`.

@@ -131,7 +131,7 @@ def test_a_tree_with_pipes_and_files_in_memory(engine: Engine) -> None:
         assert consecutive(lines[:5])
         assert int(lines[0]) <= seen
         again = start(engine, path, stderr=subprocess.PIPE)
-        assert "runs still" in again.communicate()[1].decode()
+        assert "is still running" in again.communicate()[1].decode()
         script.terminate()
         assert script.wait(20)
 

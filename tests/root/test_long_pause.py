@@ -21,7 +21,7 @@ def test_a_take_says_that_the_machine_stood_still(engine: Engine, monkeypatch: p
 
     monkeypatch.setattr(NodeTake, "go", an_hour_later)
     engine.counter()
-    with pytest.raises(SnapshotLostError, match="stood still for 360"):
+    with pytest.raises(SnapshotLostError, match="was paused for 360"):
         take_here(engine, "counter")
     assert engine.snapshots() == []
     engine.wait_lines("counter", 3)

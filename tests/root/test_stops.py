@@ -121,7 +121,7 @@ def test_a_vfork_that_ends_in_time_is_tried_again(
             return original(*words)
         except StopTimeoutError as error:
             failed.append(error)
-            assert "T" not in states(vfork.root).values(), "let go at once"
+            assert "T" not in states(vfork.root).values(), "resumed at once"
             vfork.release(500)  # from now on its vforks end at once
             raise
 

@@ -122,7 +122,7 @@ def test_a_job_that_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, worse
     finally:
         process.wait()
     assert caught.value.exit_code == 4
-    assert "runs on" not in str(caught.value)
+    assert "runs on" not in str(caught.value) and "keeps running" not in str(caught.value)
 
 
 def test_a_job_that_ended_while_it_was_looked_at(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
