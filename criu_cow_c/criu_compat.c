@@ -1,11 +1,11 @@
-/* Preloaded into criu: what criu 4.1 lacks on newer kernels.
+/* Preloaded into criu: lets criu 4.1 work on newer kernels.
  *
  * Since Linux 6.16 SO_PASSCRED and SO_PASSSEC exist for unix, netlink and bluetooth sockets only
- * (net/core/sock.c, sk_getsockopt); others answer EOPNOTSUPP. criu 4.1 asks every socket for
- * them (criu/sockets.c, dump_socket_opts) and then can't dump a TCP socket at all. Where they do
- * not exist they are off.
+ * (net/core/sock.c, sk_getsockopt); others return EOPNOTSUPP. criu 4.1 asks every socket for them
+ * (criu/sockets.c, dump_socket_opts) and then can't dump a TCP socket at all. We report them as off where
+ * they do not exist.
  *
- * No criu knows Multipath TCP: see mptcp.h.
+ * No version of criu supports Multipath TCP: see mptcp.h.
  */
 #define _GNU_SOURCE
 #include "env.h"

@@ -5,8 +5,8 @@
 /* The descriptor whose number is in an environment variable, or -1. */
 int cw_env_fd(const char *name);
 
-/* Whether this criu works for us: without a journal nobody carries the pages, and the library
- * must change nothing of what criu does. */
+/* Whether we started this criu. Without a journal nothing saves the pages, so the library must not change
+ * criu's behaviour. */
 int cw_active(void);
 
 #endif

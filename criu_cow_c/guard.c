@@ -1,16 +1,15 @@
-/* cw-guard: lets a job go on when the process that stopped it has died.
+/* cw-guard: resumes a job if the process that stopped it dies.
  *
  *   cw-guard --log FILE FOLDER    watch; started before the first SIGSTOP
- *   cw-guard --now FOLDER         the process has died, or criu has: put right what is left, now
+ *   cw-guard --now FOLDER         the process has died, or criu has: repair now
  *
- * FOLDER is a take's or restore's work folder; its file `guard` says what is going on
- * (docs/internals/guard.md). Whoever works there removes the folder when it has ended, the file last.
- * The guard writes "ready" to stdout when it watches. It acts when stdin ends, or the deadline passes,
- * and the file is still there; and in a pause that is too long as soon as the process shows no sign of
- * life: a byte on stdin. A process that may come back reads "acted" on stdout. What the guard does goes to
- * FILE, or to stdout.
+ * FOLDER is the work folder of a take or restore. Its file `guard` records the operation's state
+ * (docs/internals/guard.md). The operation removes the folder when it finishes, that file last. The guard
+ * writes "ready" to stdout once it is watching. It acts if the file still exists when stdin closes or the
+ * deadline passes. In an overlong pause it also acts as soon as the heartbeat (a byte on stdin) stops. A
+ * process that wakes up later reads "acted" on stdout. The guard logs to FILE, or to stdout.
  *
- * Exit status: 0 nothing was left or all is put right, 1 the job may have been harmed, 2 failed.
+ * Exit status: 0 nothing was left or all is repaired, 1 the job may have been harmed, 2 failed.
  */
 #define _GNU_SOURCE
 #include "plan.h"
@@ -35,10 +34,10 @@
 
 enum { OK = 0, HARMED = 1, FAILED = 2 };
 
-/* What became of the principal. */
+/* The principal's fate. */
 enum fate { DONE, GONE, LATE, SILENT };
 
-/* How it is watched when the pause is too long. One that is stopped for a moment may only be traced. */
+/* How we watch it during an overlong pause. A brief stop may only mean that it is being traced. */
 enum { LOOK_MS = 50, STOPPED_MS = 200, SILENT_MS = 1000 };
 
 static int64_t now_ms(void)
@@ -56,12 +55,12 @@ static void nap(void)
 	nanosleep(&time, NULL);
 }
 
-/* Time without a sign of life, of which a machine that stood still is no part: we stood still as well. */
+/* Time without a heartbeat. Time when the whole machine was paused does not count: we were paused too. */
 struct silence {
 	int64_t looked, stopped, silent;
 };
 
-/* Whether the principal, whose pause is too long, does nothing about it. */
+/* Whether the principal is unresponsive during an overlong pause. */
 static int does_nothing(const struct cw_plan *plan, struct silence *time)
 {
 	struct cw_stat stat;
@@ -77,7 +76,7 @@ static int does_nothing(const struct cw_plan *plan, struct silence *time)
 	return time->stopped >= STOPPED_MS || (time->silent >= SILENT_MS && !plan->gpus);
 }
 
-/* Wait until the principal ends, is late, or does nothing when its pause is too long. */
+/* Wait until the principal exits, misses its deadline, or is unresponsive during an overlong pause. */
 static enum fate watch(const char *folder, struct cw_plan *plan)
 {
 	struct pollfd wait = { .fd = STDIN_FILENO, .events = POLLIN };
@@ -101,7 +100,7 @@ static enum fate watch(const char *folder, struct cw_plan *plan)
 		if (ready <= 0)
 			continue;
 		char byte;
-		/* A byte says that the plan has changed, or only that somebody works. */
+		/* A byte is a heartbeat, and may mean that the plan changed. */
 		int ended = read(STDIN_FILENO, &byte, 1) != 1;
 		memset(&silence, 0, sizeof(silence));
 		if (cw_plan_read(folder, plan) && errno == ENOENT)
@@ -113,17 +112,19 @@ static enum fate watch(const char *folder, struct cw_plan *plan)
 
 static void end_principal(const struct cw_plan *plan)
 {
-	/* Without a tree nothing was begun: interrupted while it started us, it cleans up, and we wait for that. */
+	/* No tree means that nothing has started. The principal was interrupted while starting us; wait for
+	 * it to clean up. */
 	if (!plan->root.pid || !cw_is(plan->principal.pid, plan->principal.starttime))
 		return;
-	/* It must not come back and believe that the job has stood still all the time. */
+	/* It must not wake up and assume that the job stayed paused. */
 	printf("ended %d, which did not let the job go on in time\n", plan->principal.pid);
 	kill(plan->principal.pid, SIGKILL);
 	while (cw_is(plan->principal.pid, plan->principal.starttime))
 		nap();
 }
 
-/* End what the principal says to criu: criu gives up as if it were dead. Returns 0 when it may live on. */
+/* Cut the principal's connections to criu, which then aborts as if the principal had died. Returns 0 if the
+ * principal may stay alive. */
 static int silence_principal(const struct cw_plan *plan)
 {
 	int pidfd = (int)syscall(SYS_pidfd_open, plan->principal.pid, 0), failed = pidfd < 0;
@@ -144,8 +145,8 @@ static int silence_principal(const struct cw_plan *plan)
 	return failed;
 }
 
-/* Take the job from a principal that is stopped or hangs: it may wake up at any moment, and must know then that
- * it has nothing to say any more. It is told first, and asks before whatever it does to the job. */
+/* Take over the job from a stopped or hung principal. It may wake up at any moment and must know that it has
+ * lost control. We notify it first, and it checks before each action on the job. */
 static void take_over(const struct cw_plan *plan, int told)
 {
 	static const char acted[] = "acted\n";
@@ -157,8 +158,7 @@ static void take_over(const struct cw_plan *plan, int told)
 	printf("took the job from %d, which was stopped or hung in a pause that was too long\n", plan->principal.pid);
 }
 
-/* criu's processes: the one that was started leads a process group. One that somebody has stopped can't give
- * up. */
+/* The criu that was started leads a process group. A stopped member cannot abort. */
 static int criu_lives(const struct cw_plan *plan)
 {
 	struct cw_pids all = { 0 };
@@ -179,7 +179,7 @@ static int criu_lives(const struct cw_plan *plan)
 	return alive;
 }
 
-/* criu gives up by itself when its principal is gone. Returns whether it had to be killed. */
+/* criu aborts by itself when its principal is gone. Returns whether it had to be killed. */
 static int wait_for_criu(const struct cw_plan *plan)
 {
 	int64_t limit = now_ms() + plan->give_up_ms;
@@ -207,7 +207,7 @@ static void delete_table(const struct cw_plan *plan, const char *id)
 		printf("can't enter the job's network namespace: %s\n", strerror(errno));
 		return;
 	}
-	/* criu cuts the name off at 31 characters, "inet " among them (criu/netfilter.c, table[32]). */
+	/* criu truncates the name to 31 characters, "inet " included (criu/netfilter.c, table[32]). */
 	snprintf(name, sizeof(name), "CRIU-%.21s", id);
 	if (!cw_table_delete(name))
 		printf("deleted table inet %s\n", name);
@@ -225,7 +225,7 @@ static void let_go(const struct cw_plan *plan, const struct cw_pids *tree)
 	}
 }
 
-/* Returns whether a task could not be put back. */
+/* Returns whether a task could not be repaired. */
 static int repair_from_journal(const struct cw_plan *plan, struct cw_pids *tree, int lives)
 {
 	struct cw_journal journal;
@@ -233,7 +233,7 @@ static int repair_from_journal(const struct cw_plan *plan, struct cw_pids *tree,
 	if (plan->journal < 0 || cw_journal_map(plan->journal, &journal))
 		return 0; /* nothing was injected yet */
 	cw_kill_shadows(&journal, plan->space, tree);
-	/* The tree again: what was killed is gone from it. */
+	/* List the tree again, without the killed processes. */
 	tree->count = 0;
 	int harmed = lives && (cw_tree(plan->root.pid, tree) || cw_repair_tasks(&journal, tree) < 0);
 	journal.head->criu_run_id[sizeof(journal.head->criu_run_id) - 1] = 0;
@@ -254,7 +254,7 @@ static int repair_take(struct cw_plan *plan)
 		return FAILED;
 	harmed |= repair_from_journal(plan, &tree, lives);
 	if (lives && !plan->went) {
-		/* Only a criu that did not end by itself leaves these. */
+		/* criu leaves these only if it did not exit by itself. */
 		if (cw_clear_tcp_repair(&tree) > 0)
 			harmed = 1;
 		cw_remove_link_remaps(&tree);
@@ -264,7 +264,7 @@ static int repair_take(struct cw_plan *plan)
 	return harmed && lives ? HARMED : OK;
 }
 
-/* The end of a restored tree's init ends all of it, criu as well. */
+/* Killing a restored tree's init kills the whole tree, including criu. */
 static int repair_restore(struct cw_plan *plan)
 {
 	if (plan->went)
@@ -288,7 +288,7 @@ static int put_right(const char *folder, struct cw_plan *plan)
 	int lock = open(path, O_RDONLY | O_CLOEXEC);
 	if (lock >= 0)
 		flock(lock, LOCK_EX);
-	/* What was written last. */
+	/* Pick up the latest lines. */
 	int outcome = FAILED;
 	if (!cw_plan_read(folder, plan))
 		outcome = plan->restore ? repair_restore(plan) : repair_take(plan);
@@ -299,7 +299,7 @@ static int put_right(const char *folder, struct cw_plan *plan)
 	return outcome;
 }
 
-/* Until the job runs nothing is written to a disk, which may be what hangs. */
+/* Write nothing to disk until the job runs: the disk may be what hangs. */
 static int copy_text(int from, int to)
 {
 	char block[1 << 12];
@@ -314,7 +314,7 @@ static int copy_text(int from, int to)
 static int stand_guard(const char *folder, const char *log_path, struct cw_plan *plan)
 {
 	mlockall(MCL_CURRENT | MCL_FUTURE);
-	umask(077); /* logs tell of the job's files and peers */
+	umask(077); /* logs reveal the job's files and peers */
 	int log = open(log_path, O_WRONLY | O_CREAT | O_APPEND | O_NOFOLLOW | O_CLOEXEC, 0600);
 	int text = memfd_create("guard.log", MFD_CLOEXEC), told = fcntl(STDOUT_FILENO, F_DUPFD_CLOEXEC, 3);
 	if (log < 0 || text < 0 || told < 0)
@@ -329,7 +329,7 @@ static int stand_guard(const char *folder, const char *log_path, struct cw_plan 
 		take_over(plan, told);
 	else
 		end_principal(plan);
-	/* Held by the principal until now, and by one that sleeps still; `doctor --fix` takes it too. */
+	/* The principal held this until now, and a sleeping one still does. `doctor --fix` takes it too. */
 	int lock = open(folder, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 	if (lock >= 0)
 		flock(lock, fate == SILENT && cw_is(plan->principal.pid, plan->principal.starttime) ? LOCK_EX | LOCK_NB :
@@ -359,7 +359,7 @@ int main(int argc, char **argv)
 		signal(*s, SIG_IGN);
 	if (cw_plan_read(folder, &plan)) {
 		if (now && errno == ENOENT)
-			return OK; /* somebody was quicker */
+			return OK; /* another process got there first */
 		fprintf(stderr, "cw-guard: %s/guard: %s\n", folder, strerror(errno));
 		return FAILED;
 	}

@@ -3,18 +3,17 @@
  *   cw-init run     OPTIONS -- CMD [ARG...]     start a job
  *   cw-init restore OPTIONS -- CRIU [ARG...]    start criu, which restores the job below us
  *
- * The layout is cw-init (pid 1) -> job root (a session leader). criu dumps the job root
- * and what is below it, from inside these namespaces; cw-init itself is never dumped, so
- * that the same layout can be made anew around a restored root.
+ * The layout is cw-init (pid 1) -> job root (a session leader). criu dumps the job root and what is below it,
+ * from inside these namespaces; cw-init itself is never dumped, so that the same layout can be recreated
+ * around a restored root.
  *
- * It makes pid, mount and ipc namespaces with a fresh /proc, reaps every child (also ones
- * it never made: shadows, criu's helpers), forwards signals to the job root, and writes
- * the root's end to the status file. It then ends what is left of the job, but not the
- * shadows that are still being read: with it they would end too, and their snapshot be lost.
- * As long as it lives it holds a flock(2) of the file `running` beside the status file: for whoever can't see its
- * pid, in another container for example, that is what tells that the job runs.
- * With --until PID the job is killed when that process has ended: we are nobody's child, so a scheduler
- * that ends whatever is below or in the group of its own process would not find us.
+ * It creates pid, mount and ipc namespaces with a fresh /proc, reaps every child (including adopted ones:
+ * shadows, criu's helpers), forwards signals to the job root, and writes the root's exit status to the status
+ * file. It then kills the rest of the job, but waits for shadows that are still being read: its exit would
+ * kill them and lose their snapshot. While alive it holds a flock(2) on the file `running` next to the status
+ * file. The lock shows that the job runs to processes that can't see its pid, in another container for
+ * example. With --until PID it kills the job when that process exits. We are detached, so a scheduler that
+ * kills its own descendants or process group would miss us.
  *
  * Written to the ready descriptor, one line each:
  *   init PID          pid of cw-init in the caller's pid namespace
@@ -67,7 +66,7 @@ struct options {
 	size_t groups;
 	int last_pid; /* restore: pids at and below are left free for the restored tasks */
 	pid_t root;   /* restore: pid of the job root, from the images */
-	int until;    /* pidfd of the process with which the job ends, or -1 */
+	int until;    /* pidfd of the process whose exit kills the job, or -1 */
 	char **command;
 };
 
@@ -82,7 +81,7 @@ static void tell(const struct options *o, const char *format, ...)
 	int n = vsnprintf(line, sizeof(line), format, ap);
 	va_end(ap);
 	if (o->ready >= 0 && n > 0 && write(o->ready, line, (size_t)n) < 0)
-		return; /* nobody listens any more */
+		return; /* the reader is gone */
 }
 
 static _Noreturn void give_up(const struct options *o, const char *what)
@@ -130,7 +129,7 @@ static void open_status_dir(struct options *o, char *path)
 		fprintf(stderr, "cw-init: %s: %s\n", path, strerror(errno));
 		_exit(2);
 	}
-	/* Without it, as on a file system that has no locks, the job runs all the same. */
+	/* The job also runs without the lock, for example on a file system that has none. */
 	o->running = openat(o->status_dir, "running", O_RDWR | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0600);
 	if (o->running >= 0)
 		flock(o->running, LOCK_EX);
@@ -178,7 +177,7 @@ static struct options parse(int argc, char **argv)
 		fprintf(stderr, "cw-init: --status and a command are needed, and --root for restore\n");
 		_exit(2);
 	}
-	/* Here, where its pid is the one that was meant. */
+	/* Open it now, while we are in the caller's pid namespace. */
 	if (until && (o.until = (int)syscall(SYS_pidfd_open, until, 0)) < 0) {
 		fprintf(stderr, "cw-init: --until %d: %s\n", until, strerror(errno));
 		_exit(2);
@@ -186,8 +185,8 @@ static struct options parse(int argc, char **argv)
 	return o;
 }
 
-/* Leave the pids of the restored tasks to them: criu and its helpers take higher ones
- * (pid_namespaces(7), ns_last_pid). */
+/* Keep the restored tasks' pids free: criu and its helpers take higher ones (pid_namespaces(7),
+ * ns_last_pid). */
 static int reserve_pids(int last_pid)
 {
 	char text[16];
@@ -201,9 +200,9 @@ static int reserve_pids(int last_pid)
 	return ok ? 0 : -1;
 }
 
-/* stdin, stdout and stderr of the command, opened here because criu refuses descriptors
- * of another mount namespace ("Can't lookup mount"). O_APPEND: after a restore the log
- * goes on behind what was written since the snapshot. */
+/* stdin, stdout and stderr of the command, opened here because criu refuses descriptors of another mount
+ * namespace ("Can't lookup mount"). O_APPEND: after a restore the log continues after what was written since
+ * the snapshot. */
 static int open_stdio(const struct options *o)
 {
 	const char *path[3] = { "/dev/null", o->output ? o->output : "/dev/null",
@@ -251,8 +250,8 @@ static _Noreturn void become_command(const struct options *o, int report)
 		/* A session of its own: criu can only dump a tree whose root leads its session. */
 		if (setsid() < 0 && (what = "setsid"))
 			goto failed;
-		/* Before the user changes: root needs no no_new_privs for a filter, and so
-		 * set-uid programs of the job go on working. */
+		/* Before the user changes: root needs no no_new_privs for a filter, and so set-uid programs
+		 * of the job keep working. */
 		if (!o->allow_io_uring && cw_deny_io_uring() && (what = "seccomp"))
 			goto failed;
 		if (o->set_user && (setgroups(o->groups, o->group) || setresgid(o->gid, o->gid, o->gid) ||
@@ -315,7 +314,7 @@ static void write_status(const struct options *o, int status)
 		renameat(o->status_dir, temp, o->status_dir, o->status_name);
 }
 
-/* Reap until the job root has ended; returns its wait status. */
+/* Reap until the job root exits; returns its wait status. */
 static int tend(const struct options *o, pid_t command, int signals)
 {
 	struct pollfd wait[] = { { .fd = signals, .events = POLLIN }, { .fd = o->until, .events = POLLIN } };
@@ -329,7 +328,7 @@ static int tend(const struct options *o, pid_t command, int signals)
 		while ((pid = waitpid(-1, &status, WNOHANG | __WALL)) > 0) {
 			if (pid == root)
 				return status;
-			/* criu ended and left no root: the restore has failed. */
+			/* criu exited and left no root: the restore has failed. */
 			if (o->restore && pid == command && kill(root, 0))
 				return status ? status : 125 << 8;
 		}
@@ -337,7 +336,7 @@ static int tend(const struct options *o, pid_t command, int signals)
 			continue;
 		if (wait[1].revents) {
 			wait[1].fd = -1;
-			if (kill(root, SIGKILL)) /* criu has not made it yet: everything ends with us */
+			if (kill(root, SIGKILL)) /* criu has not created it yet: our exit kills everything */
 				_exit(0);
 		}
 		if (wait[0].revents && read(signals, &info, sizeof(info)) == sizeof(info) && info.ssi_signo != SIGCHLD)
@@ -345,8 +344,8 @@ static int tend(const struct options *o, pid_t command, int signals)
 	}
 }
 
-/* Log files, the ready pipe and criu's socket are the command's, not ours: held open
- * here, they would hide its end from whoever reads them. */
+/* Log files, the ready pipe and criu's socket belong to the command. If we held them open, their readers
+ * would not see it exit. */
 static void close_inherited(const struct options *o)
 {
 	int null = open("/dev/null", O_RDWR | O_CLOEXEC);

@@ -39,8 +39,8 @@ struct cw_call {
  * Returns 0 or a negative errno. */
 int cw_call_start(struct cw_call *call, const struct user_regs_struct *base, uint64_t stub);
 
-/* Let a started task into the kernel, where the call runs on. Without this step a call begins only
- * when it is waited for; with it, calls of many tasks run at the same time. */
+/* Let a started task enter the kernel and run the call. Without this step a call begins only when we wait for
+ * it. With it, the calls of many tasks run in parallel. */
 int cw_call_enter(struct cw_call *call);
 
 /* Wait until the call has returned in the task, which then is in a ptrace-stop.

@@ -1,6 +1,5 @@
-/* The shadow journal: what the shadow maker is about to change in each task,
- * written down before it changes anything, so that whoever comes after a crash
- * can put every task back (docs/internals/shadow-journal.md).
+/* The shadow journal: a write-ahead record of the shadow maker's changes to each task, so that every task can
+ * be repaired after a crash (docs/internals/shadow-journal.md).
  *
  * The file is mapped MAP_SHARED by the controller, which fills in the pids, and
  * by the plugin inside criu, which fills in the rest. Little-endian x86_64.
@@ -22,7 +21,7 @@ enum cw_decision {
 	CW_DECISION_MAKE = 1,
 };
 
-/* Where the plugin stands. */
+/* The plugin's current phase. */
 enum cw_phase {
 	CW_PHASE_IDLE = 0,
 	CW_PHASE_MAKING = 1,
@@ -38,7 +37,7 @@ enum cw_state {
 	CW_STATE_FAILED = 3,   /* task is clean again, no shadow */
 };
 
-/* The step at which an entry stands or failed; also names injected faults. */
+/* An entry's current or failed step; also names injected faults. */
 enum cw_step {
 	CW_STEP_NONE = 0,
 	CW_STEP_PREPARE = 1, /* registers, mask and text saved, stub written */
@@ -46,13 +45,13 @@ enum cw_step {
 	CW_STEP_SHADOW = 3,  /* clone of the shadow from the middle */
 	CW_STEP_DETACH = 4,  /* setsid, descriptors closed, parked */
 	CW_STEP_REAP = 5,    /* middle gone and waited for */
-	CW_STEP_RESTORE = 6, /* text, mask and registers put back */
+	CW_STEP_RESTORE = 6, /* text, mask and registers restored */
 };
 
 /* What has been done to one thread. */
 enum cw_thread_state {
 	CW_THREAD_LEFT = 0,
-	CW_THREAD_ANEW = 1, /* it enters its system call anew (rewind.h) */
+	CW_THREAD_ANEW = 1, /* it restarts its system call (rewind.h) */
 };
 
 struct cw_journal_header {
@@ -64,14 +63,14 @@ struct cw_journal_header {
 	uint32_t hold_ms;    /* longest time the plugin may hold the tasks for direct reading */
 	uint32_t fault_step; /* test switch: fail at this step ... */
 	int32_t fault_errno; /* ... with this errno; 0 in production */
-	uint32_t room; /* entries that the file has room for; the threads are behind them */
+	uint32_t room; /* capacity in entries; the threads follow them */
 	uint64_t begin_ns; /* CLOCK_MONOTONIC when the plugin began and ended */
 	uint64_t end_ns;
 	uint32_t smaps_made; /* mappings lists given to criu without a page walk ... */
 	uint32_t smaps_real; /* ... and those it had to read itself */
 	uint64_t scans_answered; /* page scans answered without a walk ... */
 	uint64_t scans_walked;   /* ... and with one */
-	char criu_run_id[40]; /* in the name of criu's nftables table; empty = not known */
+	char criu_run_id[40]; /* in the name of criu's nftables table; empty = unknown */
 	uint32_t reads_answered; /* the same for reads of the pagemap file, before Linux 6.7 */
 	uint32_t reads_walked;
 	uint32_t threads; /* in use */
@@ -86,7 +85,7 @@ struct cw_journal_entry {
 	int32_t middle;
 	int32_t shadow;
 	uint64_t stub_addr;
-	uint64_t text_word; /* what stood at stub_addr */
+	uint64_t text_word; /* original word at stub_addr */
 	uint64_t sigmask;
 	uint64_t clone_ns; /* duration of the copying clone */
 	struct user_regs_struct regs;

@@ -9,7 +9,7 @@
  * stdin, one line each:   drop PID      kill and reap one shadow
  *                         end of file   kill and reap all, exit 0
  * stdout, one line each:  kept          every shadow that is alive is traced
- *                         dropped PID   killed because it was asked for
+ *                         dropped PID   killed on request
  *                         dead PID      died otherwise: its pages can't be trusted
  */
 #define _GNU_SOURCE
@@ -59,7 +59,7 @@ static void drop(struct shadow *s)
 		return;
 	s->dropped = 1;
 	kill(s->pid, SIGKILL);
-	/* Reaped at once: the init of its pid namespace can't end before. */
+	/* Reap at once: until then the init of its pid namespace can't exit. */
 	do
 		pid = waitpid(s->pid, &status, __WALL);
 	while (pid < 0 ? errno == EINTR : WIFSTOPPED(status));

@@ -1,10 +1,9 @@
-/* Preloaded into criu: a file whose name is deleted while it has another one gets no third.
+/* Preloaded into criu: prevents an extra link to a file that was unlinked but has another name.
  *
- * criu would link it as link_remap.N into the folder of the deleted name and remove that link when the
- * job goes on (criu/files-reg.c, create_link_remap): no restore could find it, two dumps would want the
- * same N, and a criu that is killed leaves it. The link is not made; which file it was to name is written
- * to CW_COW_LINKS, and the controller puts the name into the images that the file has anyway
- * (snapshot/files/linked.py).
+ * criu would link it as link_remap.N into the folder of the deleted name and remove that link when the job
+ * resumes (criu/files-reg.c, create_link_remap): no restore could find it, two dumps would want the same N,
+ * and a criu that is killed leaves it. We skip the link and write its target to CW_COW_LINKS, and the
+ * controller puts the file's remaining name into the images (snapshot/files/linked.py).
  */
 #define _GNU_SOURCE
 #include "env.h"

@@ -1,4 +1,4 @@
-/* Masked is every private mapping but [vdso] and its data, which criu writes and needs itself. */
+/* We mask every private mapping except [vdso] and its data, which criu writes and needs itself. */
 #define _GNU_SOURCE
 #include "mask_ranges.h"
 
@@ -114,7 +114,7 @@ uint64_t cw_mask_next(uint64_t at, uint64_t end, int *masked)
 {
 	size_t i = first_above(at);
 
-	/* A gap has no pages: it may go with the mapping behind it. */
+	/* A gap has no pages, so it can count as part of the next mapping. */
 	*masked = i < maps.count && maps.range[i].masked;
 	return i < maps.count && maps.range[i].end < end ? maps.range[i].end : end;
 }

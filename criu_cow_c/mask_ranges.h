@@ -4,12 +4,12 @@
 
 #include <stdint.h>
 
-/* Look at the process whose pagemap is behind fd. Returns 0, or -1 when fd is not another process's
- * pagemap, or its mappings can't be known: then nothing is masked, which costs time and never a
- * page. errno is left alone. */
+/* Inspect the process whose pagemap is behind fd. Returns 0, or -1 when fd is not another process's pagemap,
+ * or its mappings can't be read. Then nothing is masked, which costs time but loses no page. errno is left
+ * alone. */
 int cw_mask_look(int fd);
 
-/* Whether no page from start to end is criu's to see. */
+/* Whether every page from start to end is hidden from criu. */
 int cw_mask_covers(uint64_t start, uint64_t end);
 
 /* Where the mapping that holds `at` ends, `end` at most; `masked` says whether it is masked. */

@@ -2,10 +2,10 @@
  * /proc/PID/pagemap (criu/pagemap-cache.c, pmc_fill). Those of private mappings read as absent, and a
  * range that has no others is not read at all: the walk through the page tables is what costs.
  *
- * An absent entry is 0. That has no soft-dirty bit either, which criu looks at only in an incremental
- * dump (criu/mem.c, page_in_parent), and ours have no parent. criu reads other entries of other
- * processes only to find a [vdso] whose name the kernel forgot (criu/vdso.c, VDSO_CHECK_PFN), which no
- * kernel has done since 3.16.
+ * An absent entry is 0. That has no soft-dirty bit either, which criu checks only in an incremental dump
+ * (criu/mem.c, page_in_parent), and ours have no parent. criu reads other entries of other processes only to
+ * find a [vdso] whose name the kernel forgot (criu/vdso.c, VDSO_CHECK_PFN), which no kernel has done since
+ * 3.16.
  */
 #define _GNU_SOURCE
 #include "env.h"
@@ -47,7 +47,7 @@ static ssize_t masked_read(int fd, char *entries, size_t size, off_t offset)
 	return n;
 }
 
-/* The kernel gives whole entries only (fs/proc/task_mmu.c, pagemap_read). */
+/* The kernel returns whole entries only (fs/proc/task_mmu.c, pagemap_read). */
 __attribute__((visibility("default"))) ssize_t pread64(int fd, void *buffer, size_t size, off_t offset)
 {
 	int whole = offset >= 0 && offset % ENTRY_BYTES == 0 && size % ENTRY_BYTES == 0;

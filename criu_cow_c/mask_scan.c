@@ -1,9 +1,9 @@
 /* Preloaded into criu: PAGEMAP_SCAN of another process reports no page of a private
  * mapping, so criu writes none of them; the pages are carried by the shadow.
  *
- * Scans that ask for guard regions (criu 4.2+) pass unchanged: criu alone can restore those. It asks
- * for them by the category mask (criu/mem.c, collect_madv_guards); that the return mask of its other
- * scans names them too (criu/pagemap-cache.c, pmc_fill) means nothing here.
+ * Scans that ask for guard regions (criu 4.2+) pass unchanged: criu alone can restore those. It asks for them
+ * by the category mask (criu/mem.c, collect_madv_guards). The return mask of its other scans names them too
+ * (criu/pagemap-cache.c, pmc_fill), which is irrelevant here.
  */
 #define _GNU_SOURCE
 #include "env.h"
@@ -20,9 +20,9 @@
 
 struct cw_mask_stats cw_mask_stats;
 
-/* Drop what lies in masked mappings from n regions. The kernel joins equal pages of
- * neighbouring mappings into one region, so regions are split at mapping borders; if
- * the pieces outgrow the caller's vector the scan ends early, as the kernel's would. */
+/* Drop the masked parts of n regions. The kernel joins equal pages of neighbouring mappings into one region,
+ * so regions are split at mapping borders; if the pieces outgrow the caller's vector the scan ends early, as
+ * the kernel's would. */
 static long drop_masked(struct cw_pm_scan_arg *arg, const struct cw_page_region *region, long n)
 {
 	struct cw_page_region *out = (struct cw_page_region *)(uintptr_t)arg->vec;

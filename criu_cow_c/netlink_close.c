@@ -1,11 +1,10 @@
-/* Preloaded into criu: closing a netfilter netlink socket is left to the end of the process.
+/* Preloaded into criu: defers closing a netfilter netlink socket until the process exits.
  *
- * criu deletes its table of locked connections in the pause, right before it lets the job go.
- * The delete itself takes 0.3 ms; closing the socket then waits for the kernel to destroy the
- * table, which takes an RCU grace period (20 ms seen, net/netfilter/nf_tables_api.c
- * nft_rcv_nl_event). criu ends soon after. Only that last socket is left open: criu opens one for
- * every command, two for each connection that it locks, and libnftables calls select(2) on them,
- * which aborts at descriptor 1024.
+ * criu deletes its table of locked connections in the pause, right before it releases the job. The delete
+ * itself takes 0.3 ms; closing the socket then waits for the kernel to destroy the table, which takes an RCU
+ * grace period (20 ms seen, net/netfilter/nf_tables_api.c nft_rcv_nl_event). criu exits soon after. Only that
+ * last socket is left open: criu opens one for every command, two for each connection that it locks, and
+ * libnftables calls select(2) on them, which aborts at descriptor 1024.
  */
 #define _GNU_SOURCE
 #include "env.h"

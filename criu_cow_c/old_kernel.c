@@ -1,5 +1,5 @@
-/* What criu has found out about the kernel it keeps in a file criu.kdat (criu/kerndat.c). Under the
- * test switch it must neither believe that file, nor write one that others would believe. */
+/* criu caches the kernel's features in criu.kdat (criu/kerndat.c). Under the test switch it must neither
+ * trust that file nor write one that other runs would trust. */
 #define _GNU_SOURCE
 #include "old_kernel.h"
 

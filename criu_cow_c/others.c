@@ -11,12 +11,12 @@
 #include <sys/wait.h>
 #include <time.h>
 
-/* A shadow stands still, except for a moment between the shadow maker and its keeper. Any process can look
- * like one to outlive its job, so after this many looks that found one awake, only stopped ones are spared. */
+/* A shadow is always stopped, except briefly between the shadow maker and its keeper. Any process can pose as
+ * one to outlive its job. So after this many scans that found one awake, we spare only stopped ones. */
 enum { LOOK_MS = 100, PATIENCE = 50 };
 
-/* Whether a process has a shadow's name and no descriptor at all. A keeper that never comes leaves it to the
- * guard of its take. */
+/* Whether a process has a shadow's name and no descriptor at all. If no keeper ever attaches, the take's
+ * guard handles it. */
 static int is_shadow(int pid)
 {
 	char path[32], comm[20] = "";
@@ -51,7 +51,7 @@ static int is_spared(int pid, int patient, int *awake)
 	return patient;
 }
 
-/* SIGKILL everybody in the namespace but shadows. Returns how many were killed. */
+/* SIGKILL every process in the namespace except shadows. Returns how many were killed. */
 static int kill_others(int patient, int *awake)
 {
 	DIR *proc = opendir("/proc");
@@ -92,7 +92,7 @@ void cw_end_others(void)
 		if (reaped < 0 && !killed)
 			return;
 		sigtimedwait(&child, NULL, &pause);
-		/* Ending children wake us early: at most one look in LOOK_MS counts. */
+		/* Exiting children wake us early: count at most one scan per LOOK_MS. */
 		int64_t now = now_ms() / LOOK_MS;
 		patience -= awake && now != tick;
 		tick = now;

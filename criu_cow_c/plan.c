@@ -64,7 +64,7 @@ static int read_line(const char *line, struct cw_plan *plan)
 		return sscanf(words, "%d", &pid) == 1 ? cw_pids_add(&plan->stopped_before, pid) : -1;
 	if (!strcmp(key, "went"))
 		return plan->went = 1, plan->pause_ms = plan->deadline_ms = 0, 0;
-	return 0; /* a newer writer's */
+	return 0; /* from a newer writer */
 }
 
 static void open_what_it_names(const char *folder, struct cw_plan *plan)
@@ -93,7 +93,7 @@ int cw_plan_read(const char *folder, struct cw_plan *plan)
 	plan->stopped_before.count = 0;
 	plan->sockets = 0;
 	while (!bad && fgets(line, sizeof(line), file)) {
-		/* A line without an end is being written. */
+		/* An unterminated line is still being written. */
 		if (!strchr(line, '\n'))
 			break;
 		bad = first ? !!strcmp(line, "cw-guard 1\n") : read_line(line, plan);

@@ -1,5 +1,5 @@
-/* The file `guard` in a work folder: what a take or restore is doing, for whoever has to end it.
- * Text, one fact a line, only ever appended to (docs/internals/guard.md). */
+/* The file `guard` in a work folder records what a take or restore is doing, so that another process can
+ * abort it. Append-only text, one fact per line (docs/internals/guard.md). */
 #ifndef CW_PLAN_H
 #define CW_PLAN_H
 
@@ -10,7 +10,7 @@ struct cw_process {
 	uint64_t starttime;
 };
 
-/* A socket of the principal, by its number there; the inode tells whether it still is that one. */
+/* A socket of the principal, by descriptor number. The inode detects a reused number. */
 struct cw_socket {
 	int fd;
 	uint64_t inode;
@@ -22,9 +22,9 @@ struct cw_plan {
 	int restore; /* else a take */
 	struct cw_process principal, criu;
 	struct cw_process root; /* of the tree; in a restore its init */
-	int64_t pause_ms;       /* CLOCK_MONOTONIC from which on the principal has to show that it works, 0 = never */
+	int64_t pause_ms;       /* CLOCK_MONOTONIC after which the principal must send heartbeats, 0 = never */
 	int64_t deadline_ms;    /* CLOCK_MONOTONIC at which the job must run, 0 = none */
-	int64_t give_up_ms;     /* how long criu may take to give up */
+	int64_t give_up_ms;     /* how long criu may take to abort */
 	int went;
 	int gpus;               /* held by the take */
 	struct cw_socket socket[CW_MOST_SOCKETS]; /* at which criu and its plugin wait for the principal */
@@ -37,13 +37,13 @@ struct cw_plan {
 
 #define CW_PLAN_NONE { .journal = -1, .netns = -1 }
 
-/* Read FOLDER/guard into a plan that begins as CW_PLAN_NONE; may be called again. Returns 0 or -1 with
- * errno: ENOENT when the operation has ended, EPROTO for what is not such a file. */
+/* Read FOLDER/guard into a plan that begins as CW_PLAN_NONE; may be called again. Returns 0 or -1 with errno:
+ * ENOENT when the operation has ended, EPROTO for a malformed file. */
 int cw_plan_read(const char *folder, struct cw_plan *plan);
 
 int cw_plan_stopped_before(const struct cw_plan *plan, pid_t pid);
 
-/* Add that the job runs: others may take it while the rest is cleared away. */
+/* Record that the job runs: another take may start during the cleanup. */
 void cw_plan_went(const char *folder);
 
 /* Copy criu's logs beside the guard's own, for a bug report. */

@@ -1,16 +1,15 @@
 /* The CRIU plugin: its exit hook rewinds interrupted calls and makes the shadows.
  *
- * criu calls the exit hook after it has answered post-dump and right before it lets
- * the tasks go (criu/cr-dump.c, cr_dump_finish): every thread is still seized with its
- * own registers, so nothing can have run or been signalled between skeleton and shadow.
- * The hook is also called after a refused post-dump and is not told so; the controller
- * leaves its decision in the journal first.
+ * criu calls the exit hook after it has answered post-dump and right before it releases the tasks
+ * (criu/cr-dump.c, cr_dump_finish): every thread is still seized with its own registers, so nothing can have
+ * run or been signalled between skeleton and shadow. The hook is also called after a refused post-dump and
+ * cannot detect that, so the controller leaves its decision in the journal first.
  *
  * The controller passes three inherited descriptors:
  *   CW_COW_JOURNAL  the journal file
  *   CW_COW_VMFLAGS  the table of vmflags.h
  *   CW_COW_HOLD     a socket: the plugin writes 'H' when it holds the tasks because a
- *                   shadow could not be made, and lets go at the first byte or at EOF.
+ *                   shadow could not be made, and releases them at the first byte or at EOF.
  */
 #define _GNU_SOURCE
 #include "env.h"
@@ -41,8 +40,8 @@ struct plugin_desc {
 static struct cw_journal journal;
 static int hold_fd = -1;
 
-/* criu's table of locked connections is `inet CRIU-<this>` (criu/netfilter.c); whoever comes after a
- * dead criu has to know it. criu exports its symbols to plugins. */
+/* criu's table of locked connections is `inet CRIU-<this>` (criu/netfilter.c). The cleanup after a dead criu
+ * needs that name. criu exports its symbols to plugins. */
 static void note_run_id(void)
 {
 	const char *id = dlsym(RTLD_DEFAULT, "criu_run_id");
@@ -81,7 +80,7 @@ static void hold_for_reading(void)
 		return;
 	while (poll(&wait, 1, (int)journal.head->hold_ms) < 0 && errno == EINTR)
 		;
-	/* Taken, so that closing the socket resets nothing on the other side. */
+	/* Consume the byte, so that closing the socket resets nothing on the other side. */
 	if (wait.revents & POLLIN && read(hold_fd, &byte, 1) < 0)
 		return;
 }

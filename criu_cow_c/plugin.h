@@ -2,7 +2,7 @@
 #ifndef CW_PLUGIN_H
 #define CW_PLUGIN_H
 
-/* Whether the controller has accepted the dump: what is left for criu is to let the job go. */
+/* Whether the controller has accepted the dump, so that criu only has to release the job. */
 int cw_dump_accepted(void);
 
 #endif

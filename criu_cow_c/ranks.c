@@ -75,7 +75,7 @@ static void start_rank(int local, long node_rank, long nnodes, char **command)
 	_exit(127);
 }
 
-/* Reap what has ended; returns how many ranks are left, notes the first failure. */
+/* Reap exited ranks and record the first failure. Returns how many ranks are left. */
 static int reap(int left, int *first_failure)
 {
 	int status;

@@ -89,7 +89,7 @@ static int is_left(const struct cw_journal *journal, pid_t pid, const struct cw_
 		return 0;
 	if (!strcmp(stat->comm, "cw-shadow"))
 		return is_shadow(journal, ns_pid);
-	/* One whose number was not written down in time runs in the stub. */
+	/* A process whose pid was not journaled in time is still in the stub. */
 	return runs_like(pid, tree) && in_a_stub(journal, pid);
 }
 
@@ -141,7 +141,7 @@ static int reap_middle(pid_t pid, const struct cw_journal_entry *entry)
 
 static int put_back(pid_t pid, const struct cw_journal_entry *entry)
 {
-	/* Stopped first, so that it does not run before the others are put right. */
+	/* Stop it first, so that it does not run before the others are repaired. */
 	if (kill(pid, SIGSTOP))
 		return -errno;
 	int err = stop_and_trace(pid);

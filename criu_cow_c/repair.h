@@ -1,7 +1,7 @@
-/* Putting a stopped tree right after the process that stopped it, or criu, has died.
+/* Repairs a stopped tree after criu, or the process that stopped the tree, has died.
  *
- * Every function returns how much it found to do, or a negative errno; each thing done is one line
- * on stdout, for the log. */
+ * Every function returns the number of things it found to repair, or a negative errno. Each repair logs one
+ * line to stdout. */
 #ifndef CW_REPAIR_H
 #define CW_REPAIR_H
 
@@ -13,13 +13,13 @@
  * the job has ended. */
 int cw_kill_shadows(struct cw_journal *journal, uint64_t space, const struct cw_pids *tree);
 
-/* Give every dirty task of the journal its registers, signal mask and text back. */
+/* Restore the registers, signal mask and text of every dirty task in the journal. */
 int cw_repair_tasks(struct cw_journal *journal, const struct cw_pids *tree);
 
 /* Take the tree's TCP sockets out of repair mode, in which they give the job EPERM. */
 int cw_clear_tcp_repair(const struct cw_pids *tree);
 
-/* Remove the links that criu gives to deleted files for the time of a dump (link_remap.N). */
+/* Remove the links that criu gives to deleted files during a dump (link_remap.N). */
 int cw_remove_link_remaps(const struct cw_pids *tree);
 
 #endif

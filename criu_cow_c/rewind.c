@@ -20,9 +20,9 @@
 #define SYS_epoll_pwait2 441
 #endif
 
-/* Calls that have done nothing when they fail with EINTR, as long as they wait without an end or to a point
- * in time. Not those with a timeout: it would begin anew with each take, and a watchdog would never fire.
- * Not those with a signal mask of their own: a signal that it unblocks must end them. */
+/* Calls that have had no effect when they fail with EINTR, provided they wait indefinitely or until an
+ * absolute time. Relative timeouts are excluded: each take would restart them, and a watchdog would never
+ * fire. So are calls with their own signal mask: a signal that it unblocks must interrupt them. */
 static int waits_without_a_clock(const struct user_regs_struct *regs)
 {
 	switch (regs->orig_rax) {
@@ -77,7 +77,7 @@ static void read_process(struct process *process, pid_t pid)
 		close(fd);
 	status[n > 0 ? n : 0] = 0;
 	const char *line = strstr(status, field);
-	/* What can't be read counts as every signal. */
+	/* If it is unreadable, assume every signal. */
 	*process = (struct process){ pid, line ? strtoull(line + sizeof(field) - 1, NULL, 16) : ~0ull };
 }
 
@@ -85,7 +85,7 @@ static int handler_may_run(struct process *process, const struct cw_journal_thre
 {
 	uint64_t blocked;
 
-	/* Read once for each process: it takes ten times as long as a call of ptrace. */
+	/* Read once per process: it takes ten times as long as a ptrace call. */
 	if (process->pid != thread->pid)
 		read_process(process, thread->pid);
 	return ptrace(PTRACE_GETSIGMASK, thread->tid, sizeof(blocked), &blocked) ||
@@ -95,7 +95,7 @@ static int handler_may_run(struct process *process, const struct cw_journal_thre
 /* The two bytes before a thread's rip. */
 static uint16_t text_before(pid_t tid, uint64_t rip)
 {
-	/* The last ones of the word that ends there: what is behind it need not exist. */
+	/* Read the word that ends there: the memory after it may be unmapped. */
 	errno = 0;
 	uint64_t word = (uint64_t)ptrace(PTRACE_PEEKTEXT, tid, rip - sizeof(word), NULL);
 	return errno ? 0 : (uint16_t)(word >> 48);

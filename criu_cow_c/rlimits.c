@@ -41,7 +41,7 @@ static int read_limit(int pid, int resource, struct rlimit64 *limit)
 	return 0;
 }
 
-/* Whether /proc numbers processes as we do; otherwise /proc/PID is somebody else. */
+/* Whether /proc numbers processes as we do; otherwise /proc/PID is another process. */
 static int proc_is_ours(void)
 {
 	char self[16] = "";

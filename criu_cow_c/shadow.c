@@ -72,10 +72,10 @@ static int proceed(const struct cw_journal *j, struct work *w, enum cw_step step
 	return 1;
 }
 
-/* A private executable mapping to put the stub in: the first one of a file, which holds a
- * program's start-up code, else any (which a fork may leave out: MADV_DONTFORK, WIPEONFORK; then the
- * shadow faults and is given up). Every thread is stopped while the stub is there. A shared mapping
- * would hand the stub to other processes and to the file. */
+/* A private executable mapping to put the stub in: the first one of a file, which holds a program's start-up
+ * code, else any (which a fork may leave out: MADV_DONTFORK, WIPEONFORK; then the shadow faults and is
+ * discarded). Every thread is stopped while the stub is there. A shared mapping would hand the stub to other
+ * processes and to the file. */
 static uint64_t find_stub_addr(pid_t pid)
 {
 	char path[32], line[512];
@@ -117,7 +117,7 @@ static int prepare(struct cw_journal_entry *e)
 	if (ptrace(PTRACE_SETOPTIONS, e->pid, NULL, CW_INJECT_OPTIONS))
 		return errno;
 
-	/* From here on the task differs from what the job made of it. */
+	/* From here on the task is modified. */
 	__atomic_store_n(&e->state, CW_STATE_DIRTY, __ATOMIC_RELEASE);
 	if (ptrace(PTRACE_SETSIGMASK, e->pid, sizeof(all_signals), &all_signals))
 		return errno;
@@ -128,7 +128,7 @@ static int prepare(struct cw_journal_entry *e)
 static void put_back(struct cw_journal_entry *e)
 {
 	if (e->state == CW_STATE_DIRTY) {
-		/* A task killed meanwhile needs nothing back. */
+		/* A task killed meanwhile needs no repair. */
 		if ((ptrace(PTRACE_POKETEXT, e->pid, e->stub_addr, e->text_word) && errno != ESRCH) ||
 		    (ptrace(PTRACE_SETREGS, e->pid, NULL, &e->regs) && errno != ESRCH) ||
 		    (ptrace(PTRACE_SETSIGMASK, e->pid, sizeof(e->sigmask), &e->sigmask) && errno != ESRCH)) {
@@ -224,8 +224,8 @@ static void kill_shadow(struct cw_journal_entry *e)
 	e->shadow = 0;
 }
 
-/* Let the middle end, so that the shadow loses its parent in the job, and reap it
- * from the task: a zombie would be dumped by the next take. */
+/* Let the middle exit, so that the shadow loses its parent in the job, and reap it from the task: a zombie
+ * would be dumped by the next take. */
 static void end_middle(struct work *w)
 {
 	struct cw_journal_entry *e = w->e;
@@ -284,7 +284,7 @@ unsigned cw_shadows_make(struct cw_journal *j)
 				w->e->middle = w->call.child;
 		}
 
-	/* The clones that copy page tables run at the same time, one processor each. */
+	/* The clones that copy page tables run in parallel, one CPU each. */
 	FOR_EACH (w)
 		if (proceed(j, w, CW_STEP_SHADOW)) {
 			w->started_ns = now_ns();

@@ -4,7 +4,7 @@
 
 #include "journal.h"
 
-/* Make a shadow of every PENDING entry of the journal.
+/* Create a shadow of every PENDING entry of the journal.
  *
  * Every task must be in a ptrace-stop of the calling thread, all its threads
  * stopped too. On return every living task has its own registers, signal mask and

@@ -1,4 +1,4 @@
-/* Reading /proc: what the guard has to know of processes. Pids are the caller's. */
+/* The process information that the guard reads from /proc. Pids are in the caller's namespace. */
 #ifndef CW_TASKS_H
 #define CW_TASKS_H
 
@@ -10,13 +10,13 @@ struct cw_stat {
 	char state;
 	char comm[17];
 	pid_t ppid, pgrp;
-	uint64_t starttime; /* clock ticks after boot: tells a reused pid */
+	uint64_t starttime; /* clock ticks after boot: detects a reused pid */
 };
 
 /* Returns 0, or -ESRCH when there is no such process. */
 int cw_stat(pid_t pid, struct cw_stat *stat);
 
-/* Whether pid is still the process that began at starttime, and no zombie. */
+/* Whether pid is still the process that began at starttime, and not a zombie. */
 int cw_is(pid_t pid, uint64_t starttime);
 
 /* The pid that a process has in its own pid namespace, 0 when it is gone. */

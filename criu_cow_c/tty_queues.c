@@ -16,7 +16,7 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-/* criu asks for 16 KiB; small reads are many, and are spared the question whether they are of a terminal. */
+/* criu asks for 16 KiB. Small reads are frequent, so they skip the terminal check. */
 enum { LARGE_READ = 8192, LOG_WARN = 2 };
 
 static void log_unread(int fd)
@@ -45,7 +45,7 @@ __attribute__((visibility("default"))) ssize_t read(int fd, void *buffer, size_t
 	return syscall(SYS_read, fd, buffer, size);
 }
 
-/* What a criu calls that was built with _FORTIFY_SOURCE=3. */
+/* A criu built with _FORTIFY_SOURCE=3 calls this. */
 __attribute__((visibility("default"))) ssize_t __read_chk(int fd, void *buffer, size_t size, size_t room)
 {
 	if (size > room)

@@ -35,8 +35,8 @@ static const struct cw_vmflags_entry *find(const struct cw_vmflags_header *table
 	return low < table->count && e->pid == pid && e->start == start && e->end == end ? e : NULL;
 }
 
-/* The flags of a mapping that is not in the table: known only for plain private anonymous
- * memory, of which processes make and drop some all the time. */
+/* The flags of a mapping that is not in the table: known only for plain private anonymous memory, which
+ * processes map and unmap all the time. */
 static const char *plain_flags(const char *perms, unsigned long inode, const char *name)
 {
 	static char text[32];

@@ -1,8 +1,8 @@
-/* What we use of the CUDA driver's process checkpoint functions, as libcuda.so.1 has them on Linux.
+/* The parts of the CUDA driver's process checkpoint ABI that we use (libcuda.so.1 on Linux).
  *
- * Source: cuda.h of CUDA 12.8 to 13.5, from which sizes and offsets were compiled. NVIDIA keeps each
- * argument at 64 bytes and lets old callers pass what is not theirs as zero, so one declaration does for
- * all drivers. Bytes that no version uses must be zero.
+ * Source: cuda.h of CUDA 12.8 to 13.5, from which sizes and offsets were compiled. NVIDIA keeps each argument
+ * at 64 bytes and lets old callers pass zero for newer fields, so one declaration serves all drivers. Bytes
+ * that no version uses must be zero.
  */
 #ifndef CW_CUDA_ABI_H
 #define CW_CUDA_ABI_H
@@ -11,7 +11,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-/* CUresult: those that we tell apart. */
+/* The CUresult values that we distinguish. */
 enum {
 	CUDA_SUCCESS = 0,
 	CUDA_ERROR_INVALID_VALUE = 1,
@@ -35,7 +35,7 @@ enum {
 
 /* CUcheckpointLockArgs */
 struct cw_lock_args {
-	uint32_t timeout_ms; /* 0 waits for ever */
+	uint32_t timeout_ms; /* 0 waits forever */
 	uint32_t reserved;
 	uint64_t reserved1[7];
 };

@@ -1,20 +1,20 @@
-/* cw-gpu: checkpoints the GPU state of CUDA processes, and brings it back.
+/* cw-gpu: checkpoints and restores the GPU state of CUDA processes.
  *
  *   cw-gpu driver                          the driver's version
  *   cw-gpu CALL [--limit MS] PID...        one call for each process, all at the same time:
  *                                          thread, state, lock, checkpoint, restore, unlock
- *   cw-gpu back [--limit MS] PID...        whatever state they are in, also stopped: running again
+ *   cw-gpu back [--limit MS] PID...        resume them from any state, even if stopped
  *   cw-gpu hold --log FILE PID[:THREAD]... a session, see session.h
  *
- * A session reads lines from stdin: STEP MS, where STEP is prepare, lock, checkpoint, open, close, restore or back;
- * `gpu OLD NEW` before the last two for each GPU that takes the place of another; `done`. When stdin ends without
- * `done`, its reader has died, and the processes are brought back when the guard, named by `guard PID`, has
- * ended: it repairs what criu may have left, and leaves these processes stopped for us. After `half-made` they
- * are killed instead: a restore that nobody completes must not run.
+ * A session reads lines from stdin: STEP MS, where STEP is prepare, lock, checkpoint, open, close, restore or
+ * back; `gpu OLD NEW` before the last two for each GPU that replaces another; `done`. If stdin closes without
+ * `done`, its reader has died. We then resume the processes once the guard, named by `guard PID`, has exited.
+ * The guard repairs what criu may have left, and leaves these processes stopped for us. After `half-made`
+ * they are killed instead: an incomplete restore must not run.
  *
- * Each step, and each command, is answered with one line of JSON (docs/internals/gpu.md), after a step
- * `waits` for each time that somebody has had a process stopped for as long as the limit.
- * Exit status: 0 done, 1 not done, 2 wrong usage.
+ * Each step, and each command, is answered with one line of JSON (docs/internals/gpu.md). Before that, a step
+ * `waits` is reported each time a process has been stopped for the length of the limit. Exit status: 0 done,
+ * 1 not done, 2 wrong usage.
  */
 #define _GNU_SOURCE
 #include "session.h"
@@ -29,7 +29,7 @@
 enum { OK = 0, FAILED = 1, USAGE = 2 };
 
 #define LIMIT_MS 60000
-#define ALONE_MS 600000 /* for others to let the processes go, and for the GPUs */
+#define ALONE_MS 600000 /* for others to release the processes, and for the GPUs */
 
 static const char *const CALLS[CW_CALLS] = { "prepare", "thread",  "state", "lock",
 					     "checkpoint", "restore", "unlock" };
@@ -133,7 +133,7 @@ static int step(struct cw_session *session, const char *name, int64_t limit_ms)
 	return report(session, "unknown", 1);
 }
 
-/* What is to be done when the reader dies. */
+/* What to do if the reader dies. */
 struct will {
 	pid_t guard;
 	int half_made;
@@ -162,7 +162,7 @@ static int obey(struct cw_session *session, struct will *will)
 	return 0;
 }
 
-/* Also when the threads can't be held: there is no other way to go on. */
+/* Even if the threads can't be held: there is no other way to continue. */
 static void let_go(struct cw_session *session)
 {
 	if (!cw_close(session, LIMIT_MS))
@@ -186,7 +186,7 @@ static int hold(struct cw_session *session, const char *log)
 {
 	struct will will = { 0 };
 
-	/* It outlives whoever ends its reader, and the reader's terminal. */
+	/* Survive whatever kills the reader, and the loss of its terminal. */
 	setsid();
 	signal(SIGHUP, SIG_IGN);
 	signal(SIGINT, SIG_IGN);
@@ -201,7 +201,7 @@ static int hold(struct cw_session *session, const char *log)
 		return OK;
 	}
 	umask(077);
-	/* Where this fails nobody reads what is done, but it is done. */
+	/* If this fails, the work still happens, without a log. */
 	FILE *unread = freopen(log, "ae", stdout);
 	(void)unread;
 	return back_alone(session, will.guard);
@@ -249,7 +249,7 @@ int main(int argc, char **argv)
 	int at = 2;
 
 	signal(SIGPIPE, SIG_IGN);
-	/* The caller's: it would hide GPUs that the processes use. */
+	/* The caller's value would hide GPUs that the processes use. */
 	unsetenv("CUDA_VISIBLE_DEVICES");
 	if (argc == 2 && !strcmp(argv[1], "driver"))
 		return driver();

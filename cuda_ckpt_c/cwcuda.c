@@ -97,7 +97,8 @@ int cw_cuda_call(const struct cw_request *request, int *value)
 	if (!library())
 		return CW_NO_DRIVER;
 	int result = once(request, value);
-	/* cuda.h lets every call answer so, and does not say whose cuInit is missing: ours takes seconds. */
+	/* cuda.h lets every call return this, and does not say whose cuInit is missing: ours takes
+	 * seconds. */
 	if (result == CUDA_ERROR_NOT_INITIALIZED && !initialized && !prepare())
 		result = once(request, value);
 	return result;

@@ -1,6 +1,6 @@
 /* libcwcuda.so: the CUDA driver's checkpoint functions without CUDA's headers or libraries.
  *
- * Any call may hang for ever or crash: make it in a process that can be killed (worker.h).
+ * Any call may hang forever or crash: make it in a process that can be killed (worker.h).
  */
 #ifndef CW_CUDA_H
 #define CW_CUDA_H
@@ -24,19 +24,19 @@ enum cw_call {
 struct cw_request {
 	enum cw_call call;
 	int pid;
-	uint32_t lock_ms;     /* of CW_LOCK: after it the process runs on; 0 waits for ever */
-	uint32_t pair_count;  /* of CW_RESTORE: 0 for the same GPUs */
+	uint32_t lock_ms;     /* CW_LOCK timeout, after which the process keeps running; 0 waits forever */
+	uint32_t pair_count;  /* for CW_RESTORE: 0 for the same GPUs */
 	struct cw_gpu_pair pairs[CW_MAX_PAIRS];
 };
 
-/* Results that are ours and not the driver's. */
+/* Our own result codes. */
 enum {
 	CW_NO_DRIVER = -1, /* there is no libcuda.so.1 */
 	CW_TOO_OLD = -2,   /* the driver lacks the function; see cw_cuda_needs() */
 };
 
-/* The driver's version, for example 13000 for CUDA 13.0; CW_NO_DRIVER without one.
- * CW_SNAPSHOT_LIBCUDA names another library than libcuda.so.1. */
+/* The driver's version, for example 13000 for CUDA 13.0; CW_NO_DRIVER without one. CW_SNAPSHOT_LIBCUDA names
+ * a library to use instead of libcuda.so.1. */
 CW_API int cw_cuda_version(void);
 
 /* Make one call. Returns CUDA_SUCCESS, the driver's error, or one of ours. */

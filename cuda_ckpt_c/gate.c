@@ -13,7 +13,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#define LET_GO_MS 10000 /* for all threads of a process; on a busy machine one may take a second to end */
+#define LET_GO_MS 10000 /* for all threads of a process; on a busy machine one may take a second to exit */
 
 char cw_task_state(pid_t pid, pid_t tid)
 {
@@ -67,7 +67,7 @@ static int has(const struct cw_gate *gate, pid_t tid)
 	return 0;
 }
 
-/* Returns 1 when the thread is held, 0 when it has ended. */
+/* Returns 1 when the thread is held, 0 when it has exited. */
 static int hold(struct cw_held *held, pid_t pid, int64_t deadline)
 {
 	int status;
@@ -82,7 +82,7 @@ static int hold(struct cw_held *held, pid_t pid, int64_t deadline)
 		if (found < 0 || (found > 0 && !WIFSTOPPED(status)))
 			return 0;
 		if (found > 0) {
-			/* A stop that is no event of ours brings a signal, which is handed on later. */
+			/* A stop that we did not cause carries a signal, which we forward later. */
 			held->signal = status >> 16 ? 0 : WSTOPSIG(status);
 			return 1;
 		}
@@ -105,7 +105,7 @@ static int add(struct cw_gate *gate, pid_t pid, pid_t tid, int64_t deadline)
 	struct cw_held *held = &gate->held[gate->count];
 	*held = (struct cw_held){ .tid = tid };
 	int outcome = hold(held, pid, deadline);
-	/* One that does not stop in time is traced all the same, and must be let go. */
+	/* A thread that does not stop in time is still traced, and must be released. */
 	gate->count += outcome == 1 || outcome == -ETIMEDOUT;
 	return outcome;
 }
@@ -119,7 +119,7 @@ int cw_gate_close(struct cw_gate *gate, pid_t pid, pid_t but, int64_t limit_ms)
 	gate->pid = pid;
 	gate->but = but;
 	snprintf(path, sizeof(path), "/proc/%d/task", pid);
-	/* Again until none is new: one that still ran may have made more. */
+	/* Repeat until no new thread appears: a running one may have created more. */
 	while (outcome > 0) {
 		DIR *tasks = opendir(path);
 		struct dirent *entry;
@@ -141,9 +141,8 @@ int cw_gate_close(struct cw_gate *gate, pid_t pid, pid_t but, int64_t limit_ms)
 	return outcome;
 }
 
-/* One that has not stopped yet can't be let go before it does, and one that was killed not before it has ended:
- * until then nobody can reap its process. After the deadline it is left to the end of this process, which lets go all
- * that it traces. */
+/* We can release a thread only once it has stopped or, if it was killed, exited. Until then its process can't
+ * be reaped. After the deadline we rely on our own exit, which releases all tracees. */
 static void let_go(const struct cw_held *held, int64_t deadline)
 {
 	int signal = held->signal, status;
@@ -171,11 +170,11 @@ void cw_gate_open(struct cw_gate *gate, int stop)
 
 	if (gate->count) {
 		stop |= cw_task_state(gate->pid, gate->but) == 'T';
-		kill(gate->pid, SIGCONT); /* takes back what waits for the threads */
+		kill(gate->pid, SIGCONT); /* cancels the threads' pending stops */
 		if (stop)
 			kill(gate->pid, SIGSTOP);
 	}
-	/* The first is the main thread: one that was killed ends after all others. */
+	/* The first is the main thread: if killed, it exits after all others. */
 	for (size_t i = gate->count; i-- > 0;)
 		let_go(&gate->held[i], deadline);
 	free(gate->held);

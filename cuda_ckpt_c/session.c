@@ -6,7 +6,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define HOLD_MS 5000  /* for all threads of a process to stand still */
+#define HOLD_MS 5000  /* for all threads of a process to stop */
 #define TRIES 3
 #define STOPPED "a process is stopped; the driver can't work in it"
 #define GRACE_MS 2000 /* for a call with a limit of its own to return */
@@ -33,7 +33,7 @@ void cw_step(struct cw_session *session)
 	session->why = NULL;
 	for (size_t i = 0; i < session->count; i++) {
 		struct cw_process *process = &session->process[i];
-		/* After a restore comes another try, and what failed first tells more. */
+		/* A restore is retried, and the first failure is the most informative. */
 		if (!session->restored)
 			process->failure = (struct cw_answer){ .outcome = CW_DONE };
 		memset(process->seconds, 0, sizeof(process->seconds));
@@ -78,7 +78,7 @@ static int concerns(const struct cw_session *session, size_t i)
 	return !process->ended && !(session->returning && process->foreign);
 }
 
-/* Find out who has ended; returns whether one is stopped. */
+/* Find out which processes have exited. Returns whether any is stopped. */
 static int look(struct cw_session *session)
 {
 	int stopped = 0;
@@ -110,7 +110,7 @@ static int64_t stood(void *whose)
 	return passed;
 }
 
-/* Deadlines are points of this time. */
+/* The clock for deadlines. */
 static int64_t clock_ms(const struct cw_session *session)
 {
 	return cw_now_ms() - session->stood_ms;
@@ -121,7 +121,7 @@ static int refuse_stopped(struct cw_session *session)
 	return look(session) ? failed(session, STOPPED) : 0;
 }
 
-/* Ask those that are in a state; -1 for all that live. */
+/* Query the processes in a given state; -1 for all live ones. */
 static int ask(struct cw_session *session, const struct cw_request *request, int state, int64_t deadline)
 {
 	for (size_t i = 0; i < session->count; i++)
@@ -154,7 +154,8 @@ static int ask_call(struct cw_session *session, enum cw_call call, int state, in
 	return ask(session, &(struct cw_request){ .call = call }, state, deadline);
 }
 
-/* There is time for that when a call has used up the step's: else one that hangs would have all seem lost. */
+/* This gets time even if a call used up the step's limit. Otherwise one hung process would make all seem
+ * lost. */
 static int ask_states(struct cw_session *session, int64_t deadline)
 {
 	int64_t least = clock_ms(session) + GRACE_MS;
@@ -205,7 +206,7 @@ int cw_prepare(struct cw_session *session, int64_t limit_ms)
 				       "`cw-snapshot gpu-back` brings it back");
 }
 
-/* After a step: every process must be where the step leads. */
+/* After a step, every process must be in the step's target state. */
 static int arrived(struct cw_session *session, int state, int64_t deadline)
 {
 	if (ask_states(session, deadline))
@@ -216,7 +217,7 @@ static int arrived(struct cw_session *session, int state, int64_t deadline)
 int cw_lock(struct cw_session *session, int64_t limit_ms)
 {
 	int64_t deadline = clock_ms(session) + limit_ms + GRACE_MS;
-	/* With a limit of its own a call that is late leaves the process as it was. */
+	/* With its own timeout, a late call leaves the process unchanged. */
 	struct cw_request lock = { .call = CW_LOCK, .lock_ms = (uint32_t)limit_ms };
 
 	if (refuse_stopped(session))
@@ -224,7 +225,7 @@ int cw_lock(struct cw_session *session, int64_t limit_ms)
 	int bad = ask(session, &lock, -1, deadline);
 	for (size_t i = 0; i < session->count; i++) {
 		const struct cw_answer *answer = &session->worker[i].answer;
-		/* That is what the driver says of one that somebody else has locked. */
+		/* The driver returns this for a process that another caller has locked. */
 		session->process[i].foreign = answer->outcome == CW_REFUSED && answer->result == CUDA_ERROR_ILLEGAL_STATE;
 	}
 	return bad || arrived(session, CU_PROCESS_STATE_LOCKED, deadline);
@@ -252,7 +253,7 @@ static int hold_threads(struct cw_session *session, int64_t limit_ms)
 			continue;
 		if (!process->driver_thread)
 			process->driver_thread = cw_driver_thread(pid, 0);
-		/* Where it is not known it would be held too, and no call could return. */
+		/* An unidentified driver thread would be held too, and no call could return. */
 		if (!process->driver_thread || cw_gate_close(&process->gate, pid, process->driver_thread, limit_ms))
 			bad = 1;
 	}
@@ -281,7 +282,7 @@ int cw_open(struct cw_session *session, int64_t limit_ms)
 	int64_t deadline = cw_now_ms() + limit_ms;
 
 	open_all(session, 1);
-	/* A thread that was let go runs for a moment before it stops: not into criu's hands. */
+	/* A released thread runs briefly before it stops; criu must not seize it then. */
 	for (size_t i = 0; i < session->count; i++)
 		while (cw_now_ms() < deadline && cw_task_state(session->worker[i].target, session->worker[i].target) == 'R')
 			cw_nap();
@@ -301,8 +302,8 @@ int cw_checkpoint(struct cw_session *session, int64_t limit_ms)
 	       arrived(session, CU_PROCESS_STATE_CHECKPOINTED, deadline);
 }
 
-/* Whether a process that is there, and ours, is in a state from `least` to `most`. Of one that has ended the last state
- * stays for ever. */
+/* Whether any live process of ours is in a state from `least` to `most`. An exited process keeps its last
+ * state forever. */
 static int any_from(const struct cw_session *session, int least, int most)
 {
 	for (size_t i = 0; i < session->count; i++)
@@ -311,7 +312,7 @@ static int any_from(const struct cw_session *session, int least, int most)
 	return 0;
 }
 
-/* What was begun by a caller that is gone, the driver finishes. */
+/* The driver finishes a call even if its caller has died. */
 static int settle(struct cw_session *session, int64_t deadline)
 {
 	int bad;
@@ -322,7 +323,8 @@ static int settle(struct cw_session *session, int64_t deadline)
 	return bad;
 }
 
-/* One way back, to a state. All are restored before one is unlocked. One that is lost does not keep the others. */
+/* One attempt to return to a state. All processes are restored before any is unlocked. A lost one does not
+ * block the others. */
 static int try_back(struct cw_session *session, int to, int64_t deadline)
 {
 	int bad = settle(session, deadline);
@@ -342,22 +344,23 @@ static int go_back(struct cw_session *session, int to, int64_t limit_ms)
 	look(session);
 	for (size_t i = 0; i < session->count; i++)
 		session->process[i].lost |= concerns(session, i); /* until we know better */
-	/* The threads are held first: one that ran before its GPU memory is back could crash. When they can't be held it
-	 * is tried all the same: there is no other way to go on. */
+	/* Hold the threads first: one that ran before its GPU memory is back could crash. If they can't be
+	 * held, try anyway: there is no other way to continue. */
 	hold_threads(session, HOLD_MS);
 	for (session->looked_ms = cw_now_ms(); look(session); cw_nap())
 		stood(session);
 	int64_t deadline = clock_ms(session) + limit_ms;
 	hold_threads(session, HOLD_MS);
 	secure(session);
-	/* A worker that died may have been the only thing that was wrong; what the driver refuses stays so. */
+	/* A dead worker may have been the only problem, but a refusal by the driver is final. */
 	for (int tries = 0; tries < TRIES && clock_ms(session) < deadline; tries++) {
 		int bad = try_back(session, to, deadline);
 		look(session);
 		if (!bad)
 			break;
 	}
-	/* The driver can't be asked of one that was killed, and on a busy machine that one takes a while to end. */
+	/* The driver can't be queried about a killed process, which takes a while to exit on a busy
+	 * machine. */
 	for (int64_t until = cw_now_ms() + GRACE_MS; any_from(session, -1, -1) && cw_now_ms() < until; look(session))
 		cw_nap();
 	int lost = 0;
@@ -367,7 +370,7 @@ static int go_back(struct cw_session *session, int to, int64_t limit_ms)
 		lost |= process->lost;
 	}
 	session->why = NULL;
-	/* States are numbered from running on. */
+	/* State numbers start at running. */
 	if (lost || any_from(session, -1, -1) || any_from(session, to + 1, INT_MAX))
 		return failed(session, "a process has not all of its GPU back");
 	return 0;
@@ -382,7 +385,7 @@ int cw_restore(struct cw_session *session, int64_t limit_ms)
 int cw_back(struct cw_session *session, int64_t limit_ms)
 {
 	int bad = go_back(session, CU_PROCESS_STATE_RUNNING, limit_ms);
-	/* One that is not back stays held: it would crash, and there may be another try. */
+	/* An unrestored process stays held: it would crash, and there may be a retry. */
 	for (size_t i = 0; i < session->count; i++) {
 		struct cw_process *process = &session->process[i];
 		if (concerns(session, i) && process->state != CU_PROCESS_STATE_RUNNING)

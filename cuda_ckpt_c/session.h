@@ -1,16 +1,16 @@
 /* The GPU side of one take or restore of a job's processes on one node, step by step.
  *
  *   prepare     all are CUDA processes that run; the driver is ready for a restore
- *   lock        no CUDA call goes on any more, all queued work is done
+ *   lock        CUDA calls block, all queued work is done
  *   checkpoint  threads are held, GPU memory is in host memory, the GPUs are free
- *   open        threads may go on: into the SIGSTOP that they have been sent
+ *   open        threads are released into the SIGSTOP that they have been sent
  *   close       threads are held again, and the process is continued: the driver can work in it
  *   restore     GPU memory is back; calls wait and threads are held
- *   back        GPU memory back, calls go on, threads go on; from any point. A process that can't be brought back
+ *   back        GPU memory back, calls and threads resume; from any point. A process that can't be restored
  *               stays held until the session ends
  *
- * A session brings back what it has locked, and what it finds when it did not begin with `prepare`: another may have
- * taken its place.
+ * A session resumes the processes that it locked. If it did not begin with `prepare`, it also resumes those
+ * it finds locked: one session may replace another.
  */
 #ifndef CW_SESSION_H
 #define CW_SESSION_H
@@ -23,11 +23,11 @@ struct cw_process {
 	int state;           /* CU_PROCESS_STATE_* as last seen, -1 unknown */
 	int ended;
 	int stopped;         /* by a signal, as last seen: the driver can't work in it */
-	int foreign;         /* we have not locked it: nothing of it is ours to bring back */
-	int lost;            /* it ended while it was being brought back */
+	int foreign;         /* we did not lock it, so we do not resume it */
+	int lost;            /* it exited while being restored */
 	struct cw_gate gate;
 	struct cw_answer failure;  /* the first of a step; CW_DONE when there was none */
-	double seconds[CW_CALLS];  /* that each kind of call took in this step */
+	double seconds[CW_CALLS];  /* time per kind of call in this step */
 };
 
 struct cw_session {
@@ -36,24 +36,24 @@ struct cw_session {
 	char *chosen;
 	size_t count;
 	int restored;    /* the last step was cw_restore */
-	int returning;   /* on the way back: what is foreign is left alone, and time counts while nobody is stopped */
-	int64_t looked_ms, stood_ms, told_ms; /* then: when that was looked at last, how long somebody was, and of that told */
+	int returning;   /* resuming: skip foreign processes; time counts only while none is stopped */
+	int64_t looked_ms, stood_ms, told_ms; /* while resuming: last check, time stopped, part of it reported */
 	int64_t limit_ms;
-	/* Called each time that somebody has been stopped for as long as the step's limit. */
+	/* Called each time a process has been stopped for the length of the step's limit. */
 	void (*waits)(struct cw_session *session);
-	const char *why; /* a step failed for a reason that is no driver's answer */
-	struct cw_request restore; /* which GPUs take the place of which */
+	const char *why; /* why a step failed, if not with a driver error */
+	struct cw_request restore; /* which GPUs replace which */
 };
 
 /* threads: the driver's in each process where they are known, else 0. */
 int cw_session_begin(struct cw_session *session, size_t count, const pid_t *pids, const pid_t *threads);
 void cw_session_end(struct cw_session *session);
 
-/* Forget what the last step told. */
+/* Clear the last step's results. */
 void cw_step(struct cw_session *session);
 
-/* Each returns 0, or 1 when a process did not do it: see its failure, or `why`. No call is made while a process
- * is stopped by a signal, for none would return. The last two wait for the end of that, and the
+/* Each returns 0, or 1 if a process failed: see its failure, or `why`. No call is made while a process is
+ * stopped by a signal, because it would not return. The last two wait until the process continues, and that
  * time does not count. */
 int cw_call_all(struct cw_session *session, const struct cw_request *request, int64_t limit_ms);
 int cw_prepare(struct cw_session *session, int64_t limit_ms);

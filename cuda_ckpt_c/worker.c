@@ -12,7 +12,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#define LOOK_MS 100 /* between two looks whether a process is stopped */
+#define LOOK_MS 100 /* between checks for a stopped process */
 
 static double now(void)
 {
@@ -65,8 +65,8 @@ static int start(struct cw_worker *worker)
 		prctl(PR_SET_PDEATHSIG, SIGKILL);
 		if (getppid() != parent)
 			_exit(1);
-		/* The end of stdin tells our parent something: it must not stay open here. And the end of its stdout
-		 * tells its reader something; what a driver prints has no place there. */
+		/* Our parent relies on EOF on its stdin, and its reader on EOF on its stdout, so neither may
+		 * stay open here. Driver output must not reach that stdout either. */
 		close(STDIN_FILENO);
 		dup2(STDERR_FILENO, STDOUT_FILENO);
 		close(ends[0]);
@@ -82,8 +82,8 @@ static int start(struct cw_worker *worker)
 	return 0;
 }
 
-/* Returns the signal that ended it, 0 when it is not known. One that hangs in the kernel ends later and is not waited
- * for. */
+/* Returns the signal that killed it, 0 if unknown. We do not wait for a worker that hangs in the kernel; it
+ * exits later. */
 static int end(struct cw_worker *worker)
 {
 	int status = 0;
@@ -108,7 +108,8 @@ static void receive(struct cw_worker *worker, double begun)
 	answer->result = end(worker);
 }
 
-/* One that died since its last answer is replaced: libcuda has threads of its own, and the kernel kills for memory. */
+/* Replace a worker that died since its last answer: libcuda has its own threads, and the OOM killer may
+ * strike. */
 static int hand(struct cw_worker *worker, const struct cw_request *request)
 {
 	for (int tries = 0; tries < 2; tries++) {
@@ -144,7 +145,8 @@ size_t cw_ask(struct cw_worker *workers, size_t count, const struct cw_request *
 			continue;
 		own.pid = w->target;
 		w->answer = (struct cw_answer){ .call = request->call, .outcome = CW_LATE };
-		/* What can't be waited for is not begun: whoever ends a caller in a restore may lose the process. */
+		/* Start no call that we can't wait for: killing a caller during a restore may lose the
+		 * process. */
 		if (limit_ms <= 0)
 			continue;
 		if (!wait || hand(w, &own))

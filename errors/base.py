@@ -18,9 +18,9 @@ class ExitCode(IntEnum):
     REFUSED = 3
     """Refused by preflight; the job was not touched."""
     ABORTED = 4
-    """Aborted before the snapshot was complete; the job runs on."""
+    """Aborted before the snapshot was complete; the job keeps running."""
     LOST = 5
-    """The job runs on, but its snapshot was lost after the pause had ended."""
+    """The job keeps running, but its snapshot was lost after the pause had ended."""
     NOT_FOUND = 6
     INTEGRITY = 7
     """Damaged, foreign or wrongly keyed data."""
@@ -34,8 +34,8 @@ class ExitCode(IntEnum):
     FAILURES = 21
     """`doctor` only."""
     AGAIN = 75
-    """The job was saved and ended because its node is taken away: start it again. EX_TEMPFAIL of sysexits.h,
-    which schedulers know."""
+    """The job was saved and killed because its node is being reclaimed: start it again. EX_TEMPFAIL of
+    sysexits.h, which schedulers know."""
 
 
 EXIT_MEANING: dict[ExitCode, str] = {
@@ -43,8 +43,8 @@ EXIT_MEANING: dict[ExitCode, str] = {
     ExitCode.INTERNAL: "internal error",
     ExitCode.USAGE: "wrong usage",
     ExitCode.REFUSED: "refused before anything was done; the job was not touched",
-    ExitCode.ABORTED: "aborted; the job runs on as before",
-    ExitCode.LOST: "snapshot lost after the pause; the job runs on as before",
+    ExitCode.ABORTED: "aborted; the job keeps running",
+    ExitCode.LOST: "snapshot lost after the pause; the job keeps running",
     ExitCode.NOT_FOUND: "no such job, snapshot or repository",
     ExitCode.INTEGRITY: "damaged or foreign data, or a wrong key",
     ExitCode.UNREACHABLE: "the store does not answer",
@@ -91,16 +91,16 @@ class CwError(Exception):
 
 
 class InternalError(CwError):
-    """Internal error: {what}. This is a defect of cw-snapshot.
+    """Internal error: {what}. This is a defect in cw-snapshot.
 
-    Fix: report it; `cw-snapshot report latest` bundles what is known of a take or restore.
+    Fix: report it; `cw-snapshot report latest` bundles the diagnostics of a take or restore.
     """
 
 
 class SystemFailedError(CwError):
     """The system refused: {why}.
 
-    Fix: see what it says; with CW_SNAPSHOT_TRACEBACK=1 the command tells where it happened.
+    Fix: address that error. Set CW_SNAPSHOT_TRACEBACK=1 to see where it happened.
     """
 
     def __init__(self, error: OSError) -> None:
@@ -109,7 +109,7 @@ class SystemFailedError(CwError):
 
 
 class NativePartsMissingError(CwError):
-    """The native parts of cw-snapshot are not installed in {folder}, or not all of them.
+    """The native parts of cw-snapshot are not installed in {folder}, or are incomplete.
 
     Fix: install the package again: `scripts/setup` in a source folder, else `pip install .`. A source folder
     on PYTHONPATH is not enough.

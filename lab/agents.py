@@ -17,7 +17,7 @@ from cw_snapshot.lab.plan import LabPlan, Node
 PORT = 7431
 _AGENT = ("-I", "-m", "cw_snapshot.cli", "agent")
 _OF_THE_MACHINE = ("CW_SNAPSHOT_CRIU_BUNDLE", "CW_SNAPSHOT_LIBCUDA")
-"""Settings that a lab's agents share with whoever starts them: which criu and which driver there are."""
+"""Settings that a lab's agents inherit from their caller: which criu and which driver to use."""
 _CLUSTER_SCHEMA = "cw-snapshot/cluster/1"
 
 
@@ -40,7 +40,7 @@ def certificates_folder(folder: Path) -> Path:
 
 
 def write_cluster(plan: LabPlan, folder: Path) -> Path:
-    """The file by which commands find the agents."""
+    """Write the file that commands use to find the agents."""
     path = folder / "cluster.json"
     document = {
         "schema": _CLUSTER_SCHEMA,
@@ -56,7 +56,7 @@ def write_cluster(plan: LabPlan, folder: Path) -> Path:
 def start_missing(plan: LabPlan, folder: Path) -> list[str]:
     """Start the agent of every node that has none. Returns these nodes' names when all are ready.
 
-    :raises AgentNotStartedError: one is not.
+    :raises AgentNotStartedError: an agent did not become ready.
     """
     missing = [node for node in plan.members if running(folder, node) is None]
     with ExitStack() as pipes:
@@ -67,7 +67,7 @@ def start_missing(plan: LabPlan, folder: Path) -> list[str]:
                 log = node_folder(folder, node) / "agent.log"
                 raise AgentNotStartedError(node=node.name, evidence=[str(log), *_tail(log)])
             (node_folder(folder, node) / "agent.pid").write_text(f"{agent.pid}\n")
-            agent.returncode = 0  # it goes on; nobody here waits for it
+            agent.returncode = 0  # it keeps running; we never wait for it
     return [node.name for node in missing]
 
 
@@ -80,7 +80,7 @@ def _start(plan: LabPlan, folder: Path, node: Node) -> subprocess.Popen[str]:
     words += ["--key", certificates / f"{node.name}.key", "--state-dir", own]
     environment = {k: v for k, v in os.environ.items() if not k.startswith("CW_SNAPSHOT_")}
     kept = {k: v for k, v in os.environ.items() if k in _OF_THE_MACHINE}
-    # Whoever waits for our locks waits until it has entered: before that nobody finds it by its namespace.
+    # Keep our locks held until it has entered its namespace: before that it can't be found there.
     locks = " ".join(f"{fd}>&-" for fd in namespaces.inherited)
     entered = ["bash", "-c", f'exec "$@" {locks}', "bash"]
     with (own / "agent.log").open("a") as log:
@@ -107,7 +107,7 @@ def running(folder: Path, node: Node) -> int | None:
 
 
 def namespaces_of(folder: Path) -> set[int]:
-    """Inodes of the namespaces in which agents of a lab run, also of those that have no names any more."""
+    """Inodes of the namespaces where a lab's agents run, including those whose names were deleted."""
     hosts, found = Path("/proc/self/ns/net").stat().st_ino, set()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):

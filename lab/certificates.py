@@ -20,10 +20,10 @@ _SKEW = timedelta(minutes=5)
 
 
 def make(cluster: str, nodes: Mapping[str, str], folder: Path) -> None:
-    """Write `ca.pem`, and NAME.pem and NAME.key of every node and of the coordinator. The authority's key
-    is not kept: nobody can add to it later.
+    """Write `ca.pem`, and NAME.pem and NAME.key of every node and of the coordinator. The authority's key is
+    discarded, so no certificate can be added later.
 
-    :param nodes: addresses of their agents, by their names.
+    :param nodes: agent addresses by node name.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     key = ec.generate_private_key(ec.SECP256R1())

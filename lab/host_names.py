@@ -24,9 +24,10 @@ def hosts(plan: LabPlan, machine: str) -> str:
 
 
 def entering(plan: LabPlan, folder: Path, node: Node) -> list[str]:
-    """The words that run a command on a node, with its network, its host name and the names of its peers.
+    """The argv prefix that runs a command on a node, with its network, its host name and the names of its
+    peers.
 
-    :param folder: of the lab; gets the hosts file. The machine's own file stays as it is.
+    :param folder: the lab's folder, which gets the hosts file. The machine's own file is unchanged.
     """
     path = folder / "hosts"
     if not path.exists():

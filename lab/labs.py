@@ -1,6 +1,6 @@
-"""The labs of this machine: up, down, and what is known of each.
+"""The labs on this machine: creating, removing and listing them.
 
-Records lie in /run: like the namespaces they end with the machine. A lab is known by its name alone, so
+Records live in /run and, like the namespaces, vanish at reboot. A lab is identified by its name alone, so
 that another user of the machine, or the next run of a test that was killed, finds and removes it.
 """
 
@@ -33,7 +33,8 @@ _PATIENCE = timedelta(seconds=20)
 class LabNotFoundError(CwError):
     """There is no lab named {lab!r}.
 
-    Fix: name another with --lab, `cw-snapshot lab status` lists them; or make one by `cw-snapshot lab up`.
+    Fix: choose another with --lab (`cw-snapshot lab status` lists them), or create one with
+    `cw-snapshot lab up`.
     """
 
     exit_code = ExitCode.NOT_FOUND
@@ -49,7 +50,7 @@ class NodeNotFoundError(CwError):
 
 
 class LabDiffersError(CwError):
-    """Lab {lab} is up already, with {nodes} nodes and {nics} NICs.
+    """Lab {lab} is already up, with {nodes} nodes and {nics} NICs.
 
     Fix: `cw-snapshot lab down --lab {lab}` first, or give the new one another name with --lab.
     """
@@ -72,7 +73,7 @@ class Lab:
 
     plan: LabPlan
     folder: Path
-    """Of its record, its certificates and its nodes; 0700."""
+    """Holds its record, certificates and nodes; 0700."""
 
     @property
     def name(self) -> str:
@@ -80,11 +81,11 @@ class Lab:
 
     @property
     def cluster_file(self) -> Path:
-        """By which commands find the agents."""
+        """The file that commands use to find the agents."""
         return self.folder / "cluster.json"
 
     def node(self, name: str) -> Node:
-        """:raises NodeNotFoundError: there is none of that name."""
+        """:raises NodeNotFoundError: no node has that name."""
         found = self.plan.node(name)
         if found is None:
             raise NodeNotFoundError(lab=self.name, node=name, count=self.plan.nodes)
@@ -92,9 +93,9 @@ class Lab:
 
 
 def up(name: str, nodes: int, nics: int) -> tuple[Lab, bool]:
-    """Make a lab; also true when it was made now, and not found as it should be.
+    """Create a lab. Also returns True if it is new, False if it was already up and intact.
 
-    What a killed `up` or `down` of the same name has left is removed first.
+    First removes the leftovers of a killed `up` or `down` of the same name.
 
     :raises LabDiffersError: it is up with another shape.
     """
@@ -127,9 +128,9 @@ def up(name: str, nodes: int, nics: int) -> tuple[Lab, bool]:
 
 
 def down(name: str) -> None:
-    """End everything that runs in a lab and remove it.
+    """Kill everything that runs in a lab and remove it.
 
-    :raises LabNotFoundError: nothing of a lab of that name is here.
+    :raises LabNotFoundError: there is no trace of such a lab.
     """
     _check(name, 1, 1)
     with _lock():
@@ -147,7 +148,7 @@ def find(name: str) -> Lab:
 
 
 def every() -> list[Lab]:
-    """All labs that were made completely."""
+    """All fully created labs."""
     entries = sorted(FOLDER.iterdir()) if FOLDER.is_dir() else []
     return [lab for entry in entries if entry.is_dir() and (lab := _read(entry.name)) is not None]
 
@@ -187,7 +188,7 @@ def _write(plan: LabPlan) -> None:
 
 
 def _read(name: str) -> Lab | None:
-    """What is recorded; a record of another version counts as none."""
+    """Read the record. A record of another version counts as missing."""
     with suppress(OSError, ValueError):
         record: dict[str, Any] = json.loads((FOLDER / name / "lab.json").read_text())
         if record.pop("schema", None) == SCHEMA:
@@ -197,7 +198,7 @@ def _read(name: str) -> Lab | None:
 
 @contextmanager
 def _lock() -> Iterator[None]:
-    """One lab comes up or goes down at a time: they choose addresses by what the others have."""
+    """One lab comes up or goes down at a time: each must avoid the others' addresses."""
     FOLDER.parent.mkdir(mode=0o755, parents=True, exist_ok=True)  # whatever the umask allows
     FOLDER.mkdir(mode=0o700, exist_ok=True)
     fd = os.open(FOLDER / ".lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

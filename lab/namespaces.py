@@ -18,8 +18,8 @@ FOLDER = Path("/run/netns")
 
 
 inherited: set[int] = set()
-"""Descriptors that every command we run keeps open. A lock in here is held until the last command has
-ended, also when we are killed before it."""
+"""Descriptors that every command we run keeps open. A lock in here is held until the last command has exited,
+even if we are killed first."""
 
 
 class IpFailedError(CwError):
@@ -30,7 +30,7 @@ class IpFailedError(CwError):
 
 
 class NamespaceBusyError(CwError):
-    """Processes in the namespaces of the lab do not end.
+    """Processes in the lab's namespaces do not exit.
 
     Fix: they are in uninterruptible sleep; see /proc/PID/stack for what they wait for.
     """
@@ -42,9 +42,9 @@ def ip(*words: str) -> str:
 
 
 def batch(commands: Iterable[str], *, namespace: str | None = None) -> None:
-    """Run many `ip` commands in one process, in a namespace or where we are.
+    """Run many `ip` commands in one process, in a namespace or in the current one.
 
-    :raises IpFailedError: at the first that fails; those before it were done.
+    :raises IpFailedError: at the first failure; earlier commands took effect.
     """
     where = ["-n", namespace] if namespace else []
     run(["ip", *where, "-batch", "-"], "\n".join(commands) + "\n")
@@ -53,7 +53,7 @@ def batch(commands: Iterable[str], *, namespace: str | None = None) -> None:
 def run(command: Sequence[str], given: str = "") -> str:
     """Run a command of iproute2; returns its output.
 
-    :raises IpFailedError: with what it said.
+    :raises IpFailedError: with its error output.
     """
     try:
         done = subprocess.run(
@@ -67,25 +67,25 @@ def run(command: Sequence[str], given: str = "") -> str:
 
 
 def names() -> list[str]:
-    """Names of all namespaces, also of half-made ones."""
+    """Names of all namespaces, including half-made ones."""
     return sorted(entry.name for entry in FOLDER.iterdir()) if FOLDER.is_dir() else []
 
 
 def exists(name: str) -> bool:
-    """Whether a namespace of that name stands; one that a killed `ip netns add` left is a plain file."""
+    """Whether the namespace exists. A killed `ip netns add` leaves only a plain file."""
     with suppress(OSError):
         return (FOLDER / name).stat().st_dev != FOLDER.stat().st_dev
     return False
 
 
 def entering(name: str) -> list[str]:
-    """The words that run a command in a namespace. Not `ip netns exec`: that makes a mount namespace,
-    which a dump then stumbles over."""
+    """The argv prefix that runs a command in a namespace. Not `ip netns exec`: that makes a mount namespace,
+    which breaks dumps."""
     return ["nsenter", f"--net={FOLDER / name}", "--"]
 
 
 def delete(names: Iterable[str]) -> None:
-    """Delete namespaces, also half-made ones; those that are not there are done."""
+    """Delete namespaces, including half-made ones. Missing ones are ignored."""
     for name in names:
         if exists(name):
             ip("netns", "delete", name)
@@ -112,18 +112,18 @@ def processes(names: Iterable[str], unnamed: Iterable[int] = ()) -> dict[int, st
 
 
 def end_processes(names: Sequence[str], patience: timedelta, unnamed: Collection[int] = ()) -> None:
-    """End everything that runs in these namespaces, and wait until it is gone.
+    """Kill everything that runs in these namespaces, and wait until it is gone.
 
-    :param patience: how long those that were killed may take.
+    :param patience: how long killed processes may take to exit.
     :param unnamed: inodes of further namespaces.
-    :raises NamespaceBusyError: some did not end.
+    :raises NamespaceBusyError: some did not exit.
     """
     limit = time.monotonic() + patience.total_seconds()
     while left := processes(names, unnamed):
         if time.monotonic() > limit:
             raise NamespaceBusyError(evidence=[f"pid {pid} ({comm})" for pid, comm in left.items()])
         for pid in left:
-            # Again for those that were born meanwhile.
+            # Repeat for processes forked meanwhile.
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         time.sleep(0.02)

@@ -1,4 +1,4 @@
-"""Making the namespaces, bridges and cables of a lab, and looking at them."""
+"""Creating and inspecting a lab's namespaces, bridges and cables."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class NoSuchNicError(CwError):
 
 
 class Link(StrEnum):
-    """How a cable stands."""
+    """The state of a cable."""
 
     UP = "up"
     CUT = "cut"
@@ -64,7 +64,7 @@ def networks_in_use() -> Iterator[IPv4Network]:
 
 
 def make(plan: LabPlan) -> None:
-    """Make everything of a lab. Nothing of it may exist."""
+    """Create a lab's whole network. No part of it may exist yet."""
     for name in plan.namespaces:
         namespaces.ip("netns", "add", name)
     namespaces.batch(_switch(plan), namespace=plan.switch)
@@ -102,7 +102,7 @@ def _make_node(plan: LabPlan, node: Node) -> None:
     for port in (node.management, *node.nics):
         commands += [
             f"address add {port.ipv4} dev {port.nic}",
-            # Ours alone: no second of looking for somebody else who has it.
+            # The address is ours alone: skip the second of duplicate address detection.
             f"address add {port.ipv6} dev {port.nic} nodad",
             f"link set {port.nic} up",
         ]
@@ -112,7 +112,7 @@ def _make_node(plan: LabPlan, node: Node) -> None:
 
 
 def remove(lab: str) -> None:
-    """Remove everything that a lab of that name has left, also of a half-made one."""
+    """Remove everything left by the named lab, even a half-made one."""
     # The host's end of the cable goes first: a namespace dies only when its last process has.
     if host_interface(lab) in _host_cables():
         namespaces.ip("link", "delete", host_interface(lab))
@@ -125,7 +125,7 @@ def namespaces_of(lab: str) -> list[str]:
 
 
 def missing(plan: LabPlan) -> list[str]:
-    """What a lab that was made completely lacks now."""
+    """The parts that a fully created lab has since lost."""
     found = [f"namespace {name}" for name in plan.namespaces if not namespaces.exists(name)]
     if plan.host_interface not in _host_cables():
         found.append(f"interface {plan.host_interface}")
@@ -184,7 +184,7 @@ def links(plan: LabPlan) -> dict[str, Link]:
 
 
 def nics(node: Node, links_now: dict[str, Link]) -> list[NicState]:
-    """The NICs of a node and how their cables stand."""
+    """The NICs of a node and the state of their cables."""
     return [
         NicState(p.nic, str(p.ipv4.ip), str(p.ipv6.ip), links_now.get(p.name, Link.CUT)) for p in node.nics
     ]

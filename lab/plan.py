@@ -41,7 +41,7 @@ class Port:
     nic: str
     bridge: str
     name: str
-    """Of the port in the switch."""
+    """The port's name in the switch."""
     ipv4: IPv4Interface
     ipv6: IPv6Interface
 
@@ -57,7 +57,7 @@ class Node:
 
     @property
     def address(self) -> str:
-        """Of its management NIC: where its agent listens."""
+        """The address of its management NIC, where its agent listens."""
         return str(self.management.ipv4.ip)
 
     def nic(self, name: str) -> Port | None:
@@ -88,8 +88,8 @@ class LabPlan:
 
     @property
     def gateway(self) -> str:
-        """The nodes' default gateway: nobody is there. A node without a default route could not even
-        try to reach an address of an earlier allocation."""
+        """The nodes' default gateway, an unused address. A node without a default route could not even try to
+        reach an address of an earlier allocation."""
         return str(self._ipv4(0, _HOST_NUMBER).ip)
 
     @property
@@ -142,9 +142,9 @@ def network(block: int) -> IPv4Network:
 def free_block(used: Iterable[IPv4Network], preferred: int = 0) -> int | None:
     """A block that overlaps no network that is in use; None when there is none.
 
-    :param used: addresses and routes of the host, blocks of other labs. A default route
-        (0.0.0.0/0) leads everywhere and takes nothing away.
-    :param preferred: where to begin, so that labs that come up at the same time rarely meet.
+    :param used: addresses and routes of the host, blocks of other labs. A default route (0.0.0.0/0) reserves
+        nothing.
+    :param preferred: where to begin, so that labs that come up at the same time rarely collide.
     """
     taken = [net for net in used if net.prefixlen > 0]
     for step in range(_BLOCKS):

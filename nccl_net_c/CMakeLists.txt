@@ -1,5 +1,5 @@
 # The NCCL net plugin. It is loaded into processes with a C++ library of their own, so it brings its own and
-# shows only NCCL's tables; and it stays loaded, because NCCL before 2.28 never says that it has finished.
+# exports only NCCL's tables. It stays loaded, because NCCL before 2.28 never says that it has finished.
 file(GLOB sources CONFIGURE_DEPENDS *.cc)
 add_library(nccl-net-cwsnap MODULE ${sources})
 find_package(Threads REQUIRED)

@@ -1,5 +1,5 @@
-// The interface between NCCL and a net plugin, stated in our own words: what is where, and how large.
-// Checked against NCCL 2.30's plugin headers for versions 6, 8, 10, 11 and 12.
+// The interface between NCCL and a net plugin, stated in our own words: layouts and sizes. Checked against
+// NCCL 2.30's plugin headers for versions 6, 8, 10, 11 and 12.
 #pragma once
 
 #include <cstddef>
@@ -20,7 +20,7 @@ constexpr int kPointerHost = 1;
 constexpr size_t kHandleBytes = 128;
 constexpr int kMostRequests = 32;               // NCCL's limit for one communicator …
 constexpr int kMostReceives = 8;                // … times the receives that one request may group
-constexpr size_t kMostBytes = size_t{1} << 30;  // of one message: `test` tells sizes as int
+constexpr size_t kMostBytes = size_t{1} << 30;  // per message: `test` reports sizes as int
 constexpr int kLogWarn = 2;
 constexpr int kLogInfo = 3;
 constexpr unsigned long kLogNet = 0x10;
@@ -80,8 +80,8 @@ struct Properties12 {
 static_assert(sizeof(Properties6) == 48 && sizeof(Properties8) == 64);
 static_assert(sizeof(Properties10) == 104 && sizeof(Properties11) == 112 && sizeof(Properties12) == 128);
 
-// What all versions share, from regMrDmaBuf to closeListen, differs in the type of sizes and in the
-// handles for the profiler that version 10 added.
+// The functions that all versions share, from regMrDmaBuf to closeListen, differ in their size type and in
+// the profiler handles that version 10 added.
 struct Net6 {
   const char* name;
   int (*init)(Logger);

@@ -9,7 +9,7 @@ namespace cwsnap {
 namespace {
 
 constexpr int64_t kHeartbeat = 1000;
-constexpr int64_t kRefusal = 500;  // ms for which one stands, at most
+constexpr int64_t kRefusal = 500;  // most ms that one refusal counts for
 
 const char* name(Loss loss) {
   switch (loss) {
@@ -41,7 +41,7 @@ void Comm::opened(Lane& lane) {
   way.bytes_before = way.bytes;
 }
 
-// Some networks let a greeting pass and no larger packet: such a lane opens for ever, and is lost each time.
+// Some networks pass a greeting but no larger packet. Such a lane keeps reopening and is lost each time.
 bool Comm::proven(const Way& way, int64_t now) const {
   return way.lane && way.lane->open && (way.bytes > way.bytes_before || now - way.last_event_at >= kProven);
 }
@@ -68,7 +68,7 @@ void Comm::tell_down(const Lane& lane) {
   frame.kind = Kind::Down;
   frame.lane = lane.number;
   frame.offset = lane.generation;
-  // Over all: the next one may be dead too, and not yet known to be.
+  // Send on all lanes: the next one may be dead without our knowing yet.
   for (Way& way : ways_)
     if (way.lane && way.lane->open) way.lane->say(frame);
 }
@@ -84,7 +84,7 @@ bool Comm::common(Lane&, const Frame& frame) {
     case Kind::Down:
       if (frame.lane < ways_.size()) {
         Lane* lane = ways_[frame.lane].lane.get();
-        // An older connection than that which stands now: we know already.
+        // It refers to an older connection than the current one: we already know.
         if (lane && lane->alive() && lane->generation == frame.offset) {
           lane->drop();
           lost(*lane, Loss::Told);
@@ -127,7 +127,7 @@ bool Comm::tick(int64_t now, int64_t missed) {
       lane->drop();
       lost(*lane, Loss::Silent);
     } else if (lane->idle(kHeartbeat)) {
-      // At both ends: who only waits would never learn that nobody is there any more.
+      // Both ends do this: an end that only waits would never notice that its peer is gone.
       lane->say(Frame{});
     }
   }
@@ -177,8 +177,8 @@ void Comm::wake() {
   flow_ = Flow::On;
   useful_at_ = now_ms();
   refused_for_ = 0;
-  // Who rests is rarely alone. A peer that went to rest later found no lane to tell us. With a lane we never came to
-  // rest ourselves, and the peer has a way to tell.
+  // Peers usually quiesce together, and one that did so after us had no lane to notify us. If a lane is open,
+  // we never quiesced, and the peer can notify us.
   peer_rests_ |= !any_open();
 }
 

@@ -1,4 +1,4 @@
-// What both ends of a communicator share: its lanes, their deaths, and when to give up.
+// What both ends of a communicator share: its lanes, their failures, and when to give up.
 #pragma once
 
 #include <atomic>
@@ -30,24 +30,23 @@ class Comm : public LaneUser {
   Comm(Host& host, uint64_t id, int device, Remote remote)
       : host(host), id(id), device(device), remote_(std::move(remote)) {}
 
-  // From the thread that asks.
+  // Called from the requesting thread.
   int error() const { return error_.load(std::memory_order_acquire); }
   bool established() const { return established_.load(std::memory_order_acquire); }
   Requests requests;
 
-  // From here on only in the loop's thread.
-  // True while something is under way that may need a decision soon.
-  // `missed`: milliseconds for which our thread did not run, if that were many.
+  // The rest run only in the loop's thread. True while something in flight may need a decision soon.
+  // `missed`: milliseconds for which our thread did not run, if significant.
   bool tick(int64_t now, int64_t missed);
   void nic_changed(int nic, bool usable);
-  void drain() { flow_ = Flow::Draining; }  // begin nothing new
+  void drain() { flow_ = Flow::Draining; }  // start nothing new
   virtual bool drained() const { return true; }
   void rest();  // close every connection, make none
   void wake();
   // Addresses of the peer have changed, as after its restore on another host.
   void remap(const std::vector<Move>& moves);
-  void bye();                      // tell the peer that this communicator is closed, and end its lanes
-  virtual bool quiet() const = 0;  // nothing of ours is under way
+  void bye();                      // tell the peer that this communicator is closed, and close its lanes
+  virtual bool quiet() const = 0;  // nothing of ours is in flight
   virtual const char* role() const = 0;
   std::string describe() const;  // JSON
 
@@ -61,7 +60,7 @@ class Comm : public LaneUser {
   struct Way {
     std::unique_ptr<Lane> lane;
     bool worked = false;        // the lane has been open since it was last lost
-    uint64_t bytes = 0;         // of messages, without what came or went twice
+    uint64_t bytes = 0;         // message bytes, without duplicates
     uint64_t bytes_before = 0;  // when the present connection began
     uint64_t failures = 0;      // connections that were lost
     std::string last_event = "not yet connected";
@@ -74,13 +73,13 @@ class Comm : public LaneUser {
   void opened(Lane& lane);
   void tell_down(const Lane& lane);
   Lane* any_open() const;
-  // A frame that both ends understand; false: another one.
+  // Handle a frame common to both ends; false for any other.
   bool common(Lane& lane, const Frame& frame);
 
-  // Messages below this number are in their buffers; the peer is told when this end closes.
+  // Messages below this number are in their buffers; we send it to the peer when this end closes.
   virtual uint64_t complete_below() const { return 0; }
   virtual void peer_has(uint64_t /*below*/) {}
-  virtual void on_lost(Lane& lane) = 0;  // what was under way there goes elsewhere
+  virtual void on_lost(Lane& lane) = 0;  // reroute what was in flight there
   virtual void on_tick(int64_t now) = 0;
   virtual void on_nic_usable(int) {}
 
@@ -88,7 +87,7 @@ class Comm : public LaneUser {
   Remote remote_;
   enum class Flow { On, Draining, Resting };
   Flow flow_ = Flow::On;
-  int64_t refused_at_ = 0;   // last, while no lane was open: the peer's host lives, its process does not
+  int64_t refused_at_ = 0;   // last refusal with no lane open: the peer's host is up, its process is not
   bool peer_rests_ = false;
 
  private:
@@ -96,7 +95,7 @@ class Comm : public LaneUser {
   std::atomic<bool> established_{false};
   bool proven(const Way& way, int64_t now) const;
 
-  int64_t useful_at_ = now_ms();  // a lane was last open that also carried something, or stayed
+  int64_t useful_at_ = now_ms();  // when an open lane last carried data or stayed up
   int64_t refused_for_ = 0;  // ms, since a lane was open. Silence does not count
 };
 

@@ -22,7 +22,7 @@ class Control : public Watcher {
  private:
   class Client;
 
-  // The answer; empty: later, when the connections are closed.
+  // The reply. Empty if it is deferred until the connections are closed.
   std::string answer(const std::string& line);
 
   Host& host_;

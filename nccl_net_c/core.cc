@@ -143,8 +143,8 @@ int connect(int device, void* to, void** sender) {
     });
   }
   Sender* connecting = handle.connecting;
-  // Once connected it is one, also when the peer has closed it since: requests tell. In this order, for
-  // both may happen in between.
+  // Once connected it is a communicator, even if the peer has closed it since; requests report that. Check in
+  // this order, because both may happen in between.
   const int failure = connecting->error();
   const bool established = connecting->established();
   const int error = established ? abi::kSuccess : failure;
@@ -170,7 +170,7 @@ int send(void* to, void* data, size_t size, int tag, void** request) {
   *request = nullptr;
   if (size > abi::kMostBytes) return abi::kInvalidArgument;
   Request* made = sender->requests.take(1);
-  if (!made) return sender->error();  // without one: asked again when others are done
+  if (!made) return sender->error();  // no error: called again when others are done
   sender->host.loop.post([=] { sender->send(data, size, tag, made); });
   *request = made;
   return abi::kSuccess;

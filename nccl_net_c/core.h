@@ -6,7 +6,7 @@
 namespace cwsnap::core {
 
 int init(abi::Logger logger);
-// Ends the plugin's thread when every `init` has had its `finalize`.
+// Stops the plugin's thread when every `init` has had its `finalize`.
 int finalize();
 int devices(int* count);
 int properties(int device, abi::Properties12* found);

@@ -28,7 +28,7 @@ void Door::open() {
     return;
   }
   Address any = host_.nics[0].address;
-  // Any address of the family of our NICs: they may be others after a restore.
+  // The wildcard address of our NICs' family: the NICs may change after a restore.
   std::fill(any.begin() + (SocketAddress(any, 0).family() == AF_INET ? 12 : 0), any.end(), 0);
   SocketAddress address(any, port_);
   fd_ = socket(address.family(), SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
@@ -55,7 +55,7 @@ void Door::rest() {
   sock_filter nothing{BPF_RET | BPF_K, 0, 0, 0};
   const sock_fprog filter{1, &nothing};
   if (setsockopt(fd_, SOL_SOCKET, SO_ATTACH_FILTER, &filter, sizeof filter)) return close();
-  ready(0);  // who has knocked before: no connection may be left
+  ready(0);  // drain the backlog: no connection may remain
   guests_.clear();
 }
 
@@ -72,7 +72,7 @@ void Door::ready(uint32_t) {
       ::close(fd);
       continue;
     }
-    // Answers leave by the NIC at which the peer has knocked, whatever the routes say.
+    // Replies leave through the NIC that the peer connected to, whatever the routes say.
     const std::string& name = host_.nics[nic].name;
     setsockopt(fd, SOL_SOCKET, SO_BINDTODEVICE, name.data(), name.size());
     Guest guest{std::make_unique<TcpLane>(host_.loop, host_.settings, 0, this), now_ms(),

@@ -1,4 +1,4 @@
-// Where peers knock: one listening socket for all NICs, for first connections and for every later one.
+// Where peers connect: one listening socket for all NICs, for first connections and reconnects.
 #pragma once
 
 #include <deque>
@@ -25,7 +25,8 @@ class Door : public Watcher, public LaneUser {
   // Throws std::runtime_error.
   void open();
   void close();
-  // At rest it answers nobody. Without a socket the kernel would tell peers that this process has ended.
+  // While quiesced it does not respond. Closing the socket would signal to peers that this process has
+  // exited.
   void rest();
   uint16_t port() const { return port_; }
   void tick(int64_t now);
@@ -44,7 +45,7 @@ class Door : public Watcher, public LaneUser {
   struct Guest {
     std::unique_ptr<TcpLane> lane;
     int64_t since;
-    Address address;  // from which it came
+    Address address;  // source address
     uint8_t nonce[kNonceBytes];
   };
 

@@ -13,17 +13,17 @@ constexpr size_t kMostLanes = 64;
 
 enum class Kind : uint8_t {
   Greeting = 1,  // accepting side first: 16 random bytes
-  Hello,         // who dials: communicator, listener, lane; 16 random bytes and a proof of the job key
+  Hello,         // dialing side: communicator, listener, lane; 16 random bytes and a proof of the job key
   Welcome,       // the proof of the other side
   Gone,          // nobody listens for this communicator any more
   Offer,         // a message is ready to be sent
   Grant,         // its buffer is known: send
   Data,          // one chunk
   Ack,           // the chunk is where it belongs
-  Down,          // a lane is dead, told over another one
+  Down,          // a lane is dead, reported over another one
   Rest,          // this side goes quiet; refused connections don't mean that it is dead
   Bye,           // this side has closed the communicator
-  Ping,          // the answer is the kernel's
+  Ping,          // the kernel's ACK is the reply
 };
 
 struct Frame {
@@ -33,7 +33,7 @@ struct Frame {
   uint8_t version = kProtocol;
   uint32_t length = 0;   // bytes of payload that follow
   uint64_t message = 0;  // number of the message; Hello: the communicator
-  uint64_t offset = 0;   // of the chunk; Hello: the listener; Down: the generation of the lane
+  uint64_t offset = 0;   // chunk offset; Hello: the listener; Down: the lane's generation
   uint64_t total = 0;    // bytes of the message; Hello: the generation of the lane
   int32_t tag = 0;       // Hello: the port at which the sender's process listens
   uint32_t chunk = 0;  // bytes of every chunk of this message but the last
@@ -41,8 +41,8 @@ struct Frame {
 };
 static_assert(sizeof(Frame) == 64);
 
-// Bytes of nothing behind a payload. Frames begin at multiples of 64 bytes, so that payload lies in the
-// kernel's buffers as it does in the user's: copies between the two are up to a third faster.
+// Padding bytes after a payload. Frames begin at multiples of 64 bytes, so that payload has the same
+// alignment in the kernel's buffers as in the user's: copies between the two are up to a third faster.
 constexpr size_t padding(size_t length) { return -length % sizeof(Frame); }
 
 constexpr size_t kNonceBytes = 16;

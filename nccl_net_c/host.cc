@@ -121,7 +121,7 @@ bool Host::tick(int64_t missed) {
     const bool drained =
         std::all_of(comms_.begin(), comms_.end(), [](const Comm* one) { return one->drained(); });
     if (drained || now >= rest_at_) {
-      door.rest();  // first: who was told that we rest must hear nothing else
+      door.rest();  // first: a peer that got our Rest must hear nothing else
       for (Comm* comm : comms_) comm->rest();
       flow_ = Flow::Resting;
     }

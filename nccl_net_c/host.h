@@ -1,4 +1,4 @@
-// All that a process has of this plugin.
+// The plugin's per-process state.
 #pragma once
 
 #include <deque>
@@ -23,7 +23,7 @@ struct Host {
 
   Settings settings;  // only `resume` changes any
   std::vector<Nic> nics;
-  const std::vector<Nic> shown;  // to NCCL, which keeps pointers into them: those of the beginning
+  const std::vector<Nic> shown;  // the initial NICs; NCCL keeps pointers into them
   Loop loop;
 
   // From the loop's thread.
@@ -31,16 +31,16 @@ struct Host {
   void add(Receiver* receiver);
   void remove(Comm* comm);
   Receiver* receiver(uint64_t id) const;
-  // What a receiver that was closed had received, for a sender that has not heard of it.
+  // What a closed receiver had received, for a sender that missed the close.
   uint64_t had_received(uint64_t id) const;
   bool has_closed(uint64_t id) const;
   int nic_with(const Address& address) const;  // -1: none
   std::string describe() const;                // JSON
-  // Begin nothing new; every connection is closed when what is under way has arrived, or after `patience_ms`.
+  // Start nothing new. Close every connection once in-flight data has arrived, or after `patience_ms`.
   void quiesce(int64_t patience_ms);
   bool at_rest() const { return flow_ == Flow::Resting; }
   bool at_work() const { return flow_ == Flow::On; }
-  // With the addresses that are there now, and those NICs that `interfaces` choose, if it is not empty. Throws
+  // Resume with the current addresses and, if `interfaces` is not empty, the NICs it selects. Throws
   // std::runtime_error.
   void resume(const std::string& interfaces);
   // All at once: two hosts may have exchanged their addresses.
@@ -55,7 +55,7 @@ struct Host {
   void nic_changed(unsigned index, const Address* address, bool usable);
 
   std::set<Comm*> comms_;
-  std::map<uint64_t, Receiver*> receivers_;           // by the number that their senders have drawn
+  std::map<uint64_t, Receiver*> receivers_;           // by the random id that the sender chose
   std::deque<std::pair<uint64_t, uint64_t>> closed_;  // the last receivers, and what they had
   std::unique_ptr<NicNews> news_;
   std::unique_ptr<Control> control_;

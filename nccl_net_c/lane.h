@@ -1,5 +1,5 @@
-// One way to a peer over one pair of NICs. What a communicator knows of it is this interface; TCP is the
-// only kind so far. docs/internals/net-plugin.md says how one over RDMA verbs would keep the same promises.
+// One path to a peer over one pair of NICs. A communicator sees only this interface; TCP is the only kind so
+// far. docs/internals/net-plugin.md says how one over RDMA verbs would keep the same promises.
 #pragma once
 
 #include "frame.h"
@@ -13,9 +13,9 @@ class Lane;
 enum class Loss {
   Silent,   // the peer's kernel does not answer
   Carrier,  // our NIC has no link
-  Refused,  // the peer's kernel says that nobody is there
+  Refused,  // the peer's kernel refuses the connection
   Told,     // the peer lost it
-  Broken,   // it does not speak our protocol, or has no right to
+  Broken,   // it does not speak our protocol, or is not authorized
 };
 
 struct Load {
@@ -23,12 +23,12 @@ struct Load {
   const uint8_t* body = nullptr;
 };
 
-// What a lane asks of the communicator that it works for. All in the loop's thread.
+// A lane's callbacks into its communicator. All run in the loop's thread.
 class LaneUser {
  public:
   virtual ~LaneUser() = default;
-  // Where the payload of this Data frame from `done` on belongs; null: nowhere. Asked before every read,
-  // because a twin on another lane may have come first, and the buffer be in use for something else.
+  // Where the payload of this Data frame from `done` on belongs; null: nowhere. Called before every read,
+  // because a duplicate on another lane may have come first, and the buffer may have been reused.
   virtual uint8_t* place(Lane& lane, const Frame& frame, size_t done) = 0;
   // A frame is complete. `words` is the payload of anything but Data.
   virtual void arrived(Lane& lane, const Frame& frame, const uint8_t* words) = 0;
@@ -48,8 +48,8 @@ class Lane : public Watcher {
   int nic = -1;             // ours
   bool open = false;        // both sides have agreed: it may carry messages
 
-  // Begin to connect from `from`, our NIC number `nic`; the user hears `connected`, or `lost`. When it fails
-  // at once the user hears nothing, and the lane is not alive.
+  // Begin to connect from `from`, our NIC number `nic`; the user gets `connected` or `lost`. On immediate
+  // failure there is no callback, and the lane is not alive.
   virtual void dial(const Nic& from, int nic, const Address& to, uint16_t port) = 0;
   virtual bool alive() const = 0;
   // Send a small frame before any further load.
@@ -58,12 +58,12 @@ class Lane : public Watcher {
   virtual void pull() = 0;
   // The buffer of this message must not be read any more.
   virtual void forget(uint64_t message) = 0;
-  // End it. When this returns, no buffer is read or written.
+  // Close it. When this returns, no buffer is read or written.
   virtual void drop() = 0;
-  // Whether the peer's kernel has stopped to answer. A paused process is not silence.
+  // Whether the peer's kernel has stopped responding. A paused process does not count as silent.
   virtual bool silent(int64_t limit_ms) = 0;
   virtual uint32_t rtt_us() const = 0;
-  // Nothing was sent for so long, and nothing waits to be.
+  // Nothing was sent for this long, and nothing is queued.
   virtual bool idle(int64_t ms) const = 0;
 };
 

@@ -20,7 +20,7 @@ constexpr int kBusyTick = 20, kIdleTick = 250;
 constexpr int64_t kStall = 300;
 
 // Our descriptors, closed in forked children: a worker that outlives its rank would keep the rank's
-// connections open, and its peers would take the dead for paused.
+// connections open, and its peers would mistake the dead rank for a paused one.
 constexpr int kMostDescriptors = 1 << 16;
 std::array<std::atomic<uint64_t>, kMostDescriptors / 64> ours;
 
@@ -82,7 +82,7 @@ void Loop::post(std::function<void()> work) {
   }
   if (first) {
     const uint64_t one = 1;
-    // Can only fail when the counter is full: then the bell rings already.
+    // Fails only if the counter is full, and then a wakeup is already pending.
     [[maybe_unused]] const ssize_t written = write(bell_, &one, sizeof one);
   }
 }
@@ -123,7 +123,7 @@ void Loop::close(int fd) {
 int Loop::accept(int fd, int flags, Watcher* watcher) {
   const int found = accept4(fd, nullptr, nullptr, SOCK_CLOEXEC | flags);
   if (found < 0 && errno != EAGAIN && errno != EINTR && errno != ECONNABORTED) {
-    // It stays ready: we would be called again at once, for ever.
+    // It stays ready: we would be called again at once, forever.
     change(fd, 0, watcher);
     unheard_[fd] = watcher;
   }

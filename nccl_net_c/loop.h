@@ -1,4 +1,4 @@
-// The one thread that moves bytes. Everything but requests belongs to it: other threads post what they want.
+// The one thread that moves bytes. Everything but requests belongs to it: other threads post work to it.
 #pragma once
 
 #include <condition_variable>
@@ -25,7 +25,8 @@ inline int64_t now_ms() { return now_us() / 1000; }
 class Loop {
  public:
   // `tick` is called after every round, at least every 20 ms while it returns true, else every 250 ms.
-  // `missed`: milliseconds for which this thread did not run, so that silence proves nothing; 0: few.
+  // `missed`: milliseconds for which this thread did not run, so that silence proves nothing; 0 if
+  // negligible.
   void start(std::function<bool(int64_t missed)> tick);
   void stop();
 
@@ -38,7 +39,7 @@ class Loop {
   void watch(int fd, uint32_t events, Watcher* watcher);
   void change(int fd, uint32_t events, Watcher* watcher);
   void close(int fd);
-  // The next connection at a listening socket; -1: none now. Without a free descriptor nothing is heard of it
+  // The next connection at a listening socket; -1: none now. Without a free descriptor the socket is ignored
   // until the next tick.
   int accept(int fd, int flags, Watcher* watcher);
   // Delete it when no event of this round can name it any more.

@@ -30,7 +30,7 @@ std::string pci_path(const std::string& name) {
   return realpath(("/sys/class/net/" + name + "/device").c_str(), path) ? path : "";
 }
 
-// Which address has come or gone. The news of a link to a single host name two: ours is the local one.
+// The address that was added or removed. Events of a point-to-point link name two; ours is the local one.
 Address address_in(nlmsghdr* message) {
   auto* head = static_cast<ifaddrmsg*>(NLMSG_DATA(message));
   Address found{};

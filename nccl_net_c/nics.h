@@ -1,4 +1,4 @@
-// The NICs of this host that carry traffic, and news about their links.
+// The NICs of this host that carry traffic, and their link events.
 #pragma once
 
 #include <netinet/in.h>
@@ -31,20 +31,20 @@ std::string show(const Address& address);
 struct Nic {
   std::string name;
   std::string pci_path;  // empty for virtual ones
-  unsigned index = 0;    // of the kernel
+  unsigned index = 0;    // the kernel's ifindex
   int speed = 10'000;    // Mbit/s
   Address address{};
   bool carrier = true;
 };
 
-// Those that `settings` choose, in the order of their names. Throws std::runtime_error.
+// The NICs that `settings` select, sorted by name. Throws std::runtime_error.
 std::vector<Nic> find_nics(const Settings& settings);
 
-// Hears from the kernel when links and addresses come and go.
+// Receives the kernel's link and address events.
 class NicNews : public Watcher {
  public:
-  // Hears the kernel's index of a NIC, which of its addresses has changed, null for its link, and whether that
-  // can be used now.
+  // Called with a NIC's ifindex, the address that changed (null for the link itself), and whether it is
+  // usable now.
   using Changed = std::function<void(unsigned index, const Address* address, bool usable)>;
   NicNews(Loop& loop, Changed changed);
   void close();

@@ -1,4 +1,4 @@
-// Who dials must know the job's key, and who answers too: HMAC-SHA256 over what both have said.
+// Both sides must know the job's key: HMAC-SHA256 over what both have sent.
 #pragma once
 
 #include <cstdint>
@@ -16,7 +16,7 @@ struct Introduction {
 void prove(const std::string& key, const std::string& purpose, const Introduction& who,
            const uint8_t* acceptor_nonce, const uint8_t* dialler_nonce, uint8_t* proof);
 
-// Compares proofs, in a time that does not tell where they differ.
+// Compares proofs in constant time.
 bool same(const uint8_t* one, const uint8_t* other);
 
 void fill_random(void* bytes, size_t size);

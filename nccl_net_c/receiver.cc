@@ -26,7 +26,7 @@ void Receiver::join(std::unique_ptr<Lane> lane, const Address& address, uint16_t
   remote_.port = port;
   Way& way = ways_[lane->number];
   if (way.lane) {
-    way.lane->drop();  // the peer has given it up
+    way.lane->drop();  // the peer has abandoned it
     host.loop.retire(std::move(way.lane));
   }
   lane->user = this;
@@ -34,12 +34,11 @@ void Receiver::join(std::unique_ptr<Lane> lane, const Address& address, uint16_t
   opened(*way.lane);
 }
 
-// Without a lane: was the last one closed because the peer has ended, or because it had lost trust in the
-// link? It is for the peer to dial, but we knock where it listens. Silence, also of a paused process, means:
-// wait.
+// No lane is open: the peer either exited or stopped trusting the link. Redialing is the peer's job, but we
+// probe its listener. On silence, which may be a paused process, we wait.
 void Receiver::on_tick(int64_t now) {
   if (any_open() || !remote_.port || now - asked_at_ < kAskEach) return;
-  // Where we were refused we ask again: it may be the only link that lives, and each refusal counts.
+  // Retry where we were refused: it may be the only live link, and each refusal counts.
   const bool answered = refused_at_ >= asked_at_ && ways_[asked_].lane;
   asked_at_ = now;
   if (Lane* lane = ways_[asked_].lane.get()) lane->drop();
@@ -121,7 +120,8 @@ void Receiver::grant(uint64_t number) {
   if (Lane* lane = any_open()) lane->say(frame);  // else the peer offers again
 }
 
-// What this lane was to tell may be lost. The peer offers again when it loses one, but may have known first.
+// Frames queued on this lane may be lost. The peer offers again when it loses a lane, but may have noticed
+// before we did.
 void Receiver::on_lost(Lane&) {
   for (const auto& [number, message] : incoming_)
     if (message.matched && !message.eager && message.left == message.has.size()) grant(number);
@@ -129,7 +129,7 @@ void Receiver::on_lost(Lane&) {
 
 // -- Payload ----------------------------------------------------------------------------------------
 
-// The message that a sound Data frame is part of; null: complete long ago, or another one.
+// The message that a valid Data frame belongs to; null if it is long complete or does not match.
 Receiver::Message* Receiver::carried(const Frame& frame) {
   Message* message = frame.eager ? learn(frame) : find(frame.message);
   return message && message->total == frame.total && message->chunk == frame.chunk ? message : nullptr;
@@ -148,7 +148,7 @@ uint8_t* Receiver::place(Lane&, const Frame& frame, size_t done) {
 void Receiver::arrived(Lane& lane, const Frame& frame, const uint8_t*) {
   if (common(lane, frame)) return;
   if (frame.kind == Kind::Greeting && !lane.open) {
-    // The peer's process runs, and does not rest. If it still had this communicator, it would soon dial.
+    // The peer's process is running and not quiesced. If it still had this communicator, it would soon dial.
     peer_rests_ = false;
     lane.drop();
     return lost(lane, Loss::Refused);
@@ -189,7 +189,7 @@ void Receiver::deliver(uint64_t number, Message& message) {
     if (message.owed >> lane & 1) acknowledge(lane, number, 0);
   message.owed = 0;
   Request* request = message.buffer.request;
-  if (!request) return;  // complete before: only its acknowledgement was wanted again
+  if (!request) return;  // already complete: the peer only needs another acknowledgement
   message.buffer.request = nullptr;
   message.early = {};
   request->sizes[message.buffer.index] = static_cast<int>(message.total);

@@ -46,7 +46,7 @@ class Receiver : public Comm {
     Buffer buffer{};
     std::vector<bool> has;
     size_t left;
-    std::vector<uint8_t> early;  // of a small message that came before its buffer
+    std::vector<uint8_t> early;  // a small message that arrived before its buffer
     uint64_t owed = 0;           // lanes that wait for its acknowledgement
   };
 
@@ -61,11 +61,11 @@ class Receiver : public Comm {
   void acknowledge(size_t lane, uint64_t message, uint64_t offset);
   void grant(uint64_t number);
 
-  size_t asked_ = 0;  // the lane over which the peer was last asked whether it is there
+  size_t asked_ = 0;  // the lane on which we last probed the peer
   int64_t asked_at_ = 0;
 
   std::deque<Buffer> buffers_;            // not yet matched, as posted
-  std::map<uint64_t, Message> incoming_;  // not complete, or behind one that is not
+  std::map<uint64_t, Message> incoming_;  // incomplete, or after an incomplete one
   uint64_t complete_below_ = 0;
   uint64_t known_below_ = 0;
   std::deque<uint64_t> unmatched_;  // numbers below known_below_

@@ -1,4 +1,4 @@
-// One isend or irecv, shared by the thread that asks for it and the thread that does it.
+// One isend or irecv, shared by the requesting thread and the thread that runs it.
 #pragma once
 
 #include <array>
@@ -11,7 +11,7 @@ namespace cwsnap {
 struct Request {
   enum State : int { Free, Pending, Done };
   std::atomic<int> state{Free};
-  // Written by the asking thread before the request is handed over, by the other one until it is done.
+  // Written by the requesting thread before the request is handed over, by the other one until it is done.
   int result = abi::kSuccess;
   int count = 0;
   int left = 0;
@@ -23,7 +23,7 @@ struct Request {
   }
 };
 
-// The requests of one communicator. NCCL asks from one thread at a time.
+// The requests of one communicator. NCCL calls from one thread at a time.
 class Requests {
  public:
   Request* take(int count) {

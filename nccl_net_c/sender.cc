@@ -102,7 +102,7 @@ void Sender::on_tick(int64_t now) {
 
 void Sender::send(const void* data, size_t size, int tag, Request* request) {
   if (error()) return requests.fail(error());
-  // Equal chunks: a small rest would cost as much as a whole one.
+  // Equal chunks: a small remainder would cost as much as a whole one.
   const size_t least = std::max<size_t>(1, (size + host.settings.chunk - 1) / host.settings.chunk);
   const size_t share = (size + least - 1) / least;
   const size_t chunk = std::max(sizeof(Frame), share + padding(share));
@@ -170,8 +170,8 @@ void Sender::acknowledged(const Frame& frame) {
   pull_all();
 }
 
-// A lane carries more at a time only while that makes no chunk slower: the rest would wait in the kernel's
-// buffers, and have left the processor's caches when it is read there.
+// Grow a lane's window only while that slows no chunk. Any excess would wait in the kernel's buffers and fall
+// out of the CPU caches before it is read.
 void Sender::adapt(Traffic& traffic, size_t bytes, int64_t took) const {
   const size_t chunk = host.settings.chunk, few = 2 * chunk;
   if (took > kSlow) {
@@ -202,8 +202,8 @@ void Sender::peer_has(uint64_t below) {
   while (!messages_.empty() && messages_.front().number < below) complete(messages_.front());
 }
 
-// By turns, one chunk each, so that a single message also goes over all lanes; another lane begins each time that
-// something is carried.
+// Round-robin, one chunk each, so that even a single message uses all lanes. The starting lane rotates
+// whenever something is sent.
 void Sender::pull_all() {
   bool carried = false;
   do {
@@ -229,7 +229,7 @@ bool Sender::stands_by(const Lane& lane) const {
                      [&](const Way& way) { return way.lane->open && way.lane->nic == device; });
 }
 
-// What another lane should have delivered by now: a slow link must not hold up a message.
+// Resend what another lane should have delivered by now: a slow link must not hold up a message.
 bool Sender::steal(size_t thief, Piece& piece) {
   Flight* oldest = nullptr;
   for (size_t i = 0; i < traffic_.size(); ++i)
@@ -269,7 +269,7 @@ bool Sender::next(Lane& lane, Load& load) {
   load.frame.tag = message.tag;
   load.frame.chunk = message.chunk;
   load.body = message.data + piece.offset;
-  // A small message may wait at the peer for its buffer: it must not keep others from going.
+  // A small message may wait at the peer for its buffer: it must not block others.
   const size_t counted = message.eager ? 0 : load.frame.length;
   ++taken_;
   if (turn_ != kNoTurns) --turn_;

@@ -51,7 +51,7 @@ class Sender : public Comm {
     int64_t least_took = 0;  // microseconds for a whole chunk; 0: not known
     int64_t dialled = 0, patience = 0, dial_at = 0, opened_at = 0;
     int failures = 0;
-    uint8_t expected[kProofBytes];  // from whom we dial, when it knows the job's key
+    uint8_t expected[kProofBytes];  // the peer's proof, if it knows the job's key
   };
 
   void peer_has(uint64_t below) override;
@@ -72,7 +72,7 @@ class Sender : public Comm {
   bool steal(size_t thief, Piece& piece);
   bool stands_by(const Lane& lane) const;
 
-  const uint64_t listener_;  // of the peer, for this communicator
+  const uint64_t listener_;  // the peer's listener for this communicator
   std::vector<Traffic> traffic_;
   std::deque<Message> messages_;  // consecutive numbers; those in the middle may be complete
   uint64_t next_message_ = 0;
@@ -81,7 +81,7 @@ class Sender : public Comm {
   static constexpr int kNoTurns = -1;
   int turn_ = kNoTurns;  // chunks that the lane whose turn it is may still take
   size_t first_ = 0, taken_ = 0;
-  int64_t gone_at_ = 0;  // a lane was told that nobody listens any more
+  int64_t gone_at_ = 0;  // when a lane learned that the listener is gone
 };
 
 }  // namespace cwsnap

@@ -1,4 +1,4 @@
-// What the environment asks for. docs/links.md has the table for users.
+// Settings from the environment. docs/links.md has the table for users.
 #pragma once
 
 #include <cstddef>
@@ -15,13 +15,13 @@ struct Settings {
   int lanes_per_nic = 1;
   bool primary_only = false;  // CWSNAP_NET_SPREAD=primary: other NICs stand by
   size_t chunk = 512 << 10;      // most bytes that go over one lane at a time
-  size_t window = 2 << 20;       // bytes under way on one lane
+  size_t window = 2 << 20;       // bytes in flight on one lane
   size_t eager = 16 << 10;       // messages up to this size are not offered first
   int64_t suspect_ms = 150;      // without a sign of the peer's kernel
   int64_t gone_ms = 30'000;      // the peer's host answers, its process does not
   int64_t give_up_ms = 600'000;  // nothing answers
-  std::string congestion;        // of TCP; empty: the system's, but cubic instead of bbr
-  std::string key;               // of the job; empty: connections are not authenticated
+  std::string congestion;        // TCP algorithm; empty: the system's, but cubic instead of bbr
+  std::string key;               // the job's key; empty: connections are not authenticated
 
   // Throws std::runtime_error with a message for the user.
   static Settings read();

@@ -51,7 +51,7 @@ int connect_with_context(void*, int device, void* handle, void** sender, void**)
 }
 int accept8(void* listener, void** receiver, void**) { return core::accept(listener, receiver); }
 
-// TCP needs no registration. Only memory of the host: NCCL copies from and to GPUs itself.
+// TCP needs no registration. Host memory only: NCCL copies from and to GPUs itself.
 template <typename Size>
 int register_memory(void*, void*, Size, int type, void** handle) {
   *handle = nullptr;
@@ -72,7 +72,7 @@ int receive_size(void* receiver, int count, void** data, size_t* sizes, int* tag
                  void** request) {
   return core::receive(receiver, count, data, sizes, tags, request);
 }
-// Asked for after receives into GPU memory only.
+// Called after receives into GPU memory only.
 int flush(void*, int, void**, int*, void**, void**) { return kInternalError; }
 
 constexpr char kName[] = "cwsnap";

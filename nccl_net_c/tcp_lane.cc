@@ -13,14 +13,14 @@
 namespace cwsnap {
 namespace {
 
-// Where payload goes that came twice, and what is sent in place of a buffer that is in use again. Only the
-// loop's thread touches them.
+// A sink for duplicate payload, and filler to send in place of a reused buffer. Only the loop's thread
+// touches them.
 uint8_t nowhere[kMostChunk];
 uint8_t nothing[kMostChunk];
 
 constexpr int64_t kAnswerPause = 500;
-// Bytes read from one lane before others have their turn: in the order in which they came, so that one message is
-// complete, and the next one can begin, while others arrive.
+// Bytes read from one lane before the others get a turn. Reading in arrival order lets one message complete,
+// and the next begin, while others arrive.
 constexpr size_t kFairShare = 128 << 10;
 
 }  // namespace
@@ -57,7 +57,7 @@ void TcpLane::dial(const Nic& from, int with, const Address& to, uint16_t port) 
   prepare(fd);
   const int on = 1;
   setsockopt(fd, IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, &on, sizeof on);
-  // Without the right to do so the source address and the routes decide.
+  // Without permission for this, the source address and the routes decide.
   setsockopt(fd, SOL_SOCKET, SO_BINDTODEVICE, from.name.data(), from.name.size());
   connecting_ = wants_write_ = true;
   loop_.watch(fd, EPOLLIN | EPOLLOUT, this);
@@ -106,7 +106,7 @@ uint8_t* TcpLane::target() {
   return place ? place : nowhere;
 }
 
-// False when the lane has ended.
+// False when the lane has closed.
 bool TcpLane::read() {
   for (size_t total = 0; total < kFairShare;) {
     iovec parts[2];
@@ -137,7 +137,7 @@ bool TcpLane::read() {
   return true;
 }
 
-// Handle every frame that is complete. False when the lane has ended.
+// Handle every frame that is complete. False when the lane has closed.
 bool TcpLane::consume() {
   size_t used = 0;
   for (;;) {
@@ -239,16 +239,16 @@ bool TcpLane::silent(int64_t limit_ms) {
   socklen_t size = sizeof facts;
   if (getsockopt(fd_, IPPROTO_TCP, TCP_INFO, &facts, &size)) return false;
   unsure_ = facts.tcpi_unacked || facts.tcpi_notsent_bytes;
-  // A paused peer's kernel answers: probes of its closed window, and what it had to drop for want of room,
-  // each time that it is repeated; but only once in 500 ms (net.ipv4.tcp_invalid_ratelimit). With an open
-  // window every repetition counts, also a tail loss probe long before the first timeout of 200 ms.
-  const int64_t heard = facts.tcpi_last_ack_recv, sent = facts.tcpi_last_data_sent;  // so many ms ago
+  // A paused peer's kernel still answers zero-window probes, and each retransmission of data it had no room
+  // for, but only once per 500 ms (net.ipv4.tcp_invalid_ratelimit). With an open window every retransmission
+  // counts, even a tail loss probe long before the first 200 ms timeout.
+  const int64_t heard = facts.tcpi_last_ack_recv, sent = facts.tcpi_last_data_sent;  // ms ago
   const bool repeated = facts.tcpi_unacked && (facts.tcpi_retransmits || facts.tcpi_retrans);
   const bool open_window = facts.tcpi_snd_wnd >= facts.tcpi_snd_mss;
   const bool unanswered = repeated && heard > sent + (open_window ? 0 : kAnswerPause);
   const bool quiet = (unanswered || facts.tcpi_probes >= 2) && heard >= limit_ms;
   silences_ = quiet ? silences_ + 1 : 0;
-  return silences_ >= 2;  // an answer may just be under way
+  return silences_ >= 2;  // a reply may still be in flight
 }
 
 uint32_t TcpLane::rtt_us() const {

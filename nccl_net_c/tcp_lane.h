@@ -42,12 +42,12 @@ class TcpLane : public Lane {
   int fd_ = -1;
   bool connecting_ = false, wants_write_ = false, reading_ = false;
 
-  // Coming in: a payload goes where the user says; what comes behind it, into `in_`.
+  // Incoming: a payload goes where the user says, and the bytes after it into `in_`.
   std::vector<uint8_t> in_ = std::vector<uint8_t>(8192);
   size_t in_size_ = 0;
   Frame frame_;
   bool in_frame_ = false;
-  size_t got_ = 0, skip_ = 0;  // of the payload; of the padding behind the last one
+  size_t got_ = 0, skip_ = 0;  // payload bytes read; padding to skip after the last payload
   uint8_t words_[kMostWords];
 
   // Going out: `out_`, then the body of a load and its padding, then `later_`.

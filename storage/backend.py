@@ -19,8 +19,8 @@ Idempotence
 Threads
     All verbs may be called from several threads at once.
 Errors
-    `StoreError` and its kinds (exit 8 or 9) when the store did not do it. A backend repeats what
-    is worth repeating by itself, so an error that comes out is permanent for this operation.
+    `StoreError` and its kinds (exit 8 or 9) when the store failed. A backend retries what
+    is worth retrying by itself, so an error that comes out is permanent for this operation.
     `ObjectMissingError` and `ObjectTooShortError` (exit 7) are answers, not failures.
 """
 
@@ -35,7 +35,7 @@ from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.pages import Bytes
 
 ASKERS = 8
-"""Threads that ask a store for small objects: most of the time they wait."""
+"""Threads that fetch small objects. They mostly wait."""
 
 _PART = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
 _NAME = re.compile(rf"{_PART}(?:/{_PART}){{0,7}}", re.ASCII)
@@ -72,7 +72,7 @@ class StoredObject:
 
 
 class Backend(ABC):
-    """A store of named objects. See the module for what holds for all verbs."""
+    """A store of named objects. See the module for the contract of all verbs."""
 
     @property
     @abstractmethod
@@ -81,14 +81,14 @@ class Backend(ABC):
 
     @abstractmethod
     def put(self, name: str, data: Bytes) -> None:
-        """Store `data` as `name`, in place of what was there.
+        """Store `data` as `name`, replacing any existing object.
 
         `data` is not changed or kept after returning.
         """
 
     @abstractmethod
     def put_if_absent(self, name: str, data: Bytes) -> bool:
-        """Store `data` as `name` if nothing is there; say whether this call did.
+        """Store `data` as `name` if nothing is there; return whether this call did.
 
         However many callers try at the same time, exactly one gets True, and the object holds its
         data from then on.
@@ -120,13 +120,13 @@ class Backend(ABC):
         """Remove the object. No error if it is not there."""
 
     def abandoned_when(self, stopped: Callable[[], bool]) -> Backend:
-        """This store, for an operation that may end early: once `stopped()`, verbs that would wait and
-        try again raise their error instead. It is called by several threads."""
+        """A view of this store for an operation that may abort. Once `stopped()`, verbs raise their error
+        instead of waiting to retry. Several threads call `stopped`."""
         return self
 
     def clock(self) -> float | None:
-        """What time it is for the store, as `modified` has it, found out without storing anything: a full
-        store has to tell it, too. None where that can't be done."""
+        """The store's current time, on the scale of `modified`, or None if unavailable. Stores nothing,
+        because it must also work on a full store."""
         return None
 
     def keeps_deleted(self) -> bool:
@@ -134,7 +134,7 @@ class Backend(ABC):
         return False
 
     def check_writable(self) -> None:  # noqa: B027  # a store may have nothing to ask beforehand
-        """Find out before anything depends on it whether `put` can work.
+        """Check that `put` works before anything depends on it.
 
         :raises StoreError: it can't.
         """

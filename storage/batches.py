@@ -1,4 +1,4 @@
-"""From a source to batches of whole chunks, and back into order.
+"""Splitting a source into batches of whole chunks, and putting the results back in order.
 
 A batch is what is read at once: a pooled buffer and the cuts in it. Batches of one stream are
 worked on by several threads, so they come out in any order; a `StreamBuild` puts the results
@@ -34,7 +34,7 @@ def buffer_size(unit: int, params: ChunkerParams) -> int:
 
 @dataclass(frozen=True)
 class Cut:
-    """A buffer and what was found in it. Pages from `cuts.open_from` on come again in the next one."""
+    """A buffer and what was found in it. Pages from `cuts.open_from` on are repeated in the next one."""
 
     buffer: Buffer
     cuts: Cuts
@@ -62,7 +62,7 @@ def read_cuts(
 ) -> Iterator[Cut]:
     """Read `runs` of `source` in reads of `unit` bytes and cut them.
 
-    Every buffer comes from `pool` and is the taker's to give back. One is held at a time.
+    Every buffer comes from `pool`, and the consumer must return it. One is held at a time.
     """
     left = sum(nbytes for _, nbytes in runs)
     carry, carried, carried_from = np.empty(params.maximum, dtype=np.uint8), 0, 0
@@ -97,7 +97,7 @@ class Result:
 
 @dataclass
 class StreamBuild:
-    """One stream while it is stored. Whoever changes it holds the operation's lock."""
+    """One stream being stored. Hold the operation's lock to change it."""
 
     name: str
     size: int | None

@@ -1,6 +1,6 @@
 """Opening names below a repository's directory without following another user's symbolic links.
 
-Whoever can write the directory could otherwise have root read, write and delete files anywhere.
+Anyone who can write to the directory could otherwise make root read, write and delete files anywhere.
 """
 
 from __future__ import annotations

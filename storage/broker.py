@@ -11,7 +11,7 @@ from cw_snapshot.storage.interfaces import Claim
 
 
 class LocalBroker:
-    """A `ChunkBroker` that answers from an index and from what it has given away itself."""
+    """A `ChunkBroker` that answers from an index and from its own earlier grants."""
 
     def __init__(self, index: ChunkIndex) -> None:
         self._index = index

@@ -1,4 +1,4 @@
-"""What the retention rules have to know of snapshots: when they were made, pins, marks."""
+"""The snapshot facts that retention rules need: creation times, pins, marks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def candidates(
 ) -> list[Candidate]:
     """The snapshots that are still there, by job and from the oldest to the newest.
 
-    :param damaged: is told of a commit that can't be read; if it returns, that snapshot is left out.
+    :param damaged: called for a commit that can't be read; if it returns, that snapshot is left out.
     """
     pinned, bad = list_pins(repository), bad_snapshots(repository)
     commits, problems = repository.read_commits(refs)

@@ -40,7 +40,7 @@ def id_hex(row: Ids) -> str:
 
 
 def unique_ids(ids: Ids) -> tuple[Ids, NDArray[np.int64]]:
-    """The different ids in the order of their first appearance, and for every row its place in them."""
+    """The distinct ids in order of first appearance, and each row's position among them."""
     if not len(ids):
         return ids, np.zeros(0, dtype=np.int64)
     order = np.lexsort(ids.T)

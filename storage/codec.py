@@ -25,10 +25,10 @@ else:
     from backports import zstd
 
 _QUICK_LEVEL, _THOROUGH_LEVEL = 1, 6
-"""Of zstd."""
+"""zstd levels."""
 
 _ONLY_REPEATS = -5
-"""A level of zstd that finds strings that come again, and does nothing else."""
+"""A zstd level that only finds repeated strings."""
 
 _NO_STRINGS = -(1 << 17)
 """The lowest level of zstd."""
@@ -43,10 +43,10 @@ _SURELY = 0.6
 """A sample that zstd makes this small is text, code or a table, not numbers with random fractions."""
 
 _SAME_EXPONENTS = 0.02
-"""Of a chunk: by how much more or less neighbouring parts of tensors shrink."""
+"""How much the compression of neighbouring tensor parts varies, as a share of a chunk."""
 
 _WORTH_KEEPING = 0.97
-"""What is compressed is kept if it is at most this share of the raw bytes."""
+"""Compressed data is kept if it is at most this share of the raw size."""
 
 
 class Codec(IntEnum):
@@ -72,15 +72,15 @@ class Compressor:
         self._exponents = huffman()
         self._repeats = zstandard.ZstdCompressor(level=_ONLY_REPEATS).compress
         self._room = np.empty(0, np.uint8)
-        """Where planes are made. New memory for each chunk would cost more than that."""
+        """Scratch space for planes. Allocating it per chunk would cost more than the split."""
         self._planes = self._room.reshape(1, 0)
         self._before = Codec.RAW, 1.0
-        """How the chunk before was stored, and what was left of what shrank, as a share of the chunk."""
+        """The previous chunk's codec, and the size of its compressed part as a share of the chunk."""
 
     def compress(self, data: memoryview, effort: Effort = Effort.USUAL) -> tuple[Codec, Bytes]:
         """The codec chosen and the bytes to store.
 
-        :param data: a chunk that nobody needs any more: what is stored may be written over it.
+        :param data: a chunk that is no longer needed: the result may overwrite it.
         """
         codec, share = self._before
         packed = self._pack(codec, data, effort) if effort is Effort.USUAL else data
@@ -95,7 +95,7 @@ class Compressor:
         return codec, packed if codec is Codec.ZSTD else planes.join(self._planes[:-1], packed, data)
 
     def _pack(self, codec: Codec, data: memoryview, effort: Effort) -> Bytes:
-        """What shrinks, compressed: all of the chunk, or its highest plane. `data` itself if it stays raw."""
+        """Compress the whole chunk or its highest plane. Returns `data` itself if it stays raw."""
         if codec is Codec.RAW:
             return data
         if codec is Codec.ZSTD:
@@ -106,24 +106,24 @@ class Compressor:
         return self._exponents(self._planes[-1].data)
 
     def _is_alike(self, codec: Codec, share: float, data: memoryview, packed: Bytes) -> bool:
-        """Whether a chunk that was `packed` like the one before, of which `share` was left, is of its kind.
+        """Whether a chunk, `packed` like the previous one (which shrank to `share`), is of the same kind.
 
         Most neighbours are, and need no more samples.
         """
         left = len(packed) / len(data)
         if codec is Codec.ZSTD:
             return left <= _SURELY
-        # In words of another width, or in no numbers at all, the lower half has no random fractions.
+        # With another word width, or non-numeric data, the lower half has no random fractions.
         width = _WIDTHS[codec]
         lower = np.frombuffer(_middle(data), np.uint8)[width // 2 - 1 :: width].tobytes()
         return abs(left - share) <= _SAME_EXPONENTS and _share(self._exponents, lower) > _WORTH_KEEPING
 
     def _choose(self, data: memoryview, effort: Effort) -> Codec:
-        """What makes the middle of the chunk smallest."""
+        """The codec that compresses the middle of the chunk best."""
         sample = _middle(data)
         if effort is Effort.LEAST:
             return Codec.ZSTD if _share(self._quick, sample) <= _SURELY else Codec.RAW
-        # Exponents are in the highest byte: of four, the last one; of half precision the second, too.
+        # Exponents are in the highest byte: the last of four, and in half precision also the second.
         places = np.frombuffer(sample, np.uint8)
         second, last = (_share(self._exponents, places[place::4].tobytes()) for place in (1, 3))
         by_planes = (2 + second + last) / 4
@@ -142,15 +142,14 @@ def _middle(data: memoryview) -> memoryview:
 
 
 def _share(compress: Callable[[Bytes], bytes], sample: Bytes) -> float:
-    """What is left of a sample, at most 1."""
+    """A sample's compressed size as a share of its raw size, at most 1."""
     return min(1.0, len(compress(sample)) / len(sample))
 
 
 def huffman() -> Callable[[Bytes], bytes]:
-    """Makes zstd frames in which frequent bytes are short, without looking for strings that come again:
-    exponents are alike by chance only.
+    """Makes Huffman-only zstd frames, without match search: exponents repeat only by chance.
 
-    The lowest levels of zstd don't look for any, but use no short codes either, unless told to.
+    zstd's lowest levels skip the search, but by default they skip Huffman coding too.
     """
     options = {zstd.CompressionParameter.compression_level: _NO_STRINGS, _LITERALS: _COMPRESSED}
     compressor = zstd.ZstdCompressor(options=options)
@@ -188,11 +187,10 @@ class Decompressor:
         self._room = np.empty(0, np.uint8)
 
     def decompress(self, frames: Frames, chunks: memoryview) -> dict[int, str]:
-        """Write all chunks to `chunks`, one behind the other: many at once, because other threads of Python
-        work meanwhile.
+        """Write all chunks to `chunks`, back to back. Batching lets other Python threads run meanwhile.
 
-        :returns: what is wrong, by the number of the frame: an unknown codec, or it is not exactly one frame
-            of that size. Nothing is written beyond such a chunk's room.
+        :returns: errors by frame number: an unknown codec, or not exactly one frame of that size. A bad frame
+            never writes outside its chunk.
         """
         count = len(frames.at)
         ends = frames.at.astype(np.int64) + frames.stored

@@ -26,7 +26,7 @@ from cw_snapshot.storage.sealing import Sealer
 
 SCHEMA = "cw-snapshot/commit/1"
 MAX_COMMIT_SIZE = 16 << 20
-"""Bytes of a commit object that a reader accepts."""
+"""Largest commit object that a reader accepts, in bytes."""
 
 LONGEST_IDENTITY = 64
 LONGEST_NODE = 128
@@ -55,7 +55,7 @@ class NodeManifest:
 
     node: str
     digest: str
-    """The manifest object's, 64 hexadecimal digits."""
+    """The manifest object's digest, 64 hexadecimal digits."""
     size: int
     """Bytes of the manifest object."""
 
@@ -79,10 +79,10 @@ class Commit:
     name: str | None = None
     """A label the user gave."""
     before: tuple[str, ...] = ()
-    """Ids of the job's snapshots that were there when this one was made, of many the newest: whatever clocks
-    say, they are older. Empty also where an older version made it."""
+    """Ids of the job's snapshots that existed at this commit (the newest, if many). They are older, whatever
+    the clocks say. Also empty if an older version wrote the commit."""
     summary: Mapping[str, Any] = field(default_factory=dict)
-    """The caller's (timings, sizes); not looked at here."""
+    """Caller data (timings, sizes); opaque here."""
 
     @property
     def ref(self) -> SnapshotRef:
@@ -110,7 +110,7 @@ def new_snapshot_id(now: datetime) -> str:
 def snapshot_time(snapshot: str) -> datetime:
     """When a snapshot was made, to the second, by its id.
 
-    :raises ValueError: there is no such day, or it is no id.
+    :raises ValueError: the id or its date is invalid.
     """
     return datetime.fromisoformat(snapshot.partition("-")[0])
 
@@ -199,11 +199,11 @@ def _node(fields: Fields) -> NodeManifest:
 
 def _snapshot_id(value: Any) -> str:
     if not isinstance(value, str) or not is_snapshot_id(value):
-        raise ValueError("it names a snapshot that can't be")
+        raise ValueError("it names an invalid snapshot")
     return value
 
 
 def _digest(value: Any) -> str:
     if not isinstance(value, str) or not is_digest(value):
-        raise ValueError("it names an object that can't be")
+        raise ValueError("it names an invalid object")
     return value

@@ -1,4 +1,4 @@
-"""How hard a take tries to store less. Light to import: every command reads it with the settings."""
+"""How hard a take compresses. Cheap to import: every command reads it with the settings."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from enum import Enum, StrEnum
 
 
 class Effort(Enum):
-    """How long a chunk is worked on."""
+    """How much time to spend on a chunk."""
 
     LEAST = "least"
     """Only what shrinks a lot: tensors stay as they are, and are only copied in a restore."""
     USUAL = "usual"
     MOST = "most"
-    """Tensors don't get smaller than by the usual effort, all else by a tenth, in thrice the time."""
+    """Three times as slow as the usual effort. Tensors gain nothing; other data shrinks by a tenth."""
 
 
 class Compression(StrEnum):
-    """What a take is asked for."""
+    """The compression requested for a take."""
 
     FAST = "fast"
     AUTO = "auto"
@@ -25,7 +25,7 @@ class Compression(StrEnum):
     def effort(self, *, uploads_wait: bool) -> Effort:
         """How long to work on the next chunks.
 
-        :param uploads_wait: full packs wait for the store, so processors have time left.
+        :param uploads_wait: full packs wait for the store, so there is spare CPU time.
         """
         if self is Compression.FAST:
             return Effort.LEAST

@@ -1,7 +1,7 @@
 """The config object: what a repository is and how it cuts and names chunks.
 
-Of an encrypted repository only its id can be read without a key: how chunks are cut and named would let
-others find out whether it holds pages that they know.
+Without a key, only the id of an encrypted repository is readable. Its chunking and naming parameters would
+let others test whether it holds known pages.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ ID_SIZE = 16
 _KIND = "config"
 
 Unlock = Callable[[str], bytes]
-"""Gives the master key of the repository with this id, or raises."""
+"""Returns the master key of the repository with this id, or raises."""
 
 
 @dataclass(frozen=True)
 class RepositoryConfig:
-    """Immutable after init, but for what the store is found to be capable of."""
+    """Immutable after init, except for the store's probed capabilities."""
 
     repository_id: str
     """32 hexadecimal digits; manifests, indexes and commits carry it."""
@@ -40,7 +40,7 @@ class RepositoryConfig:
     key: bytes = field(repr=False)
     """32 bytes that key the chunk ids."""
     conditional_writes: bool
-    """Whether the store honours put_if_absent; some servers answer yes to everybody."""
+    """Whether the store honours put_if_absent; some servers always report success."""
     master: bytes | None = field(default=None, repr=False)
     """Key of everything in an encrypted repository, else None. Never in the config object."""
 

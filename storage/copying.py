@@ -1,8 +1,8 @@
-"""Copying a snapshot into another repository, which cuts, names and keeps chunks in its own way.
+"""Copying a snapshot into another repository, which cuts, names and stores chunks in its own way.
 
-The streams are read back in order and stored again by a `TreeWriter`; what the other repository has
-already is not stored twice. The commit comes last and keeps the snapshot's id: a copy that was cut
-off leaves no half snapshot, and is simply repeated.
+The streams are read back in order and stored again by a `TreeWriter`; what the other repository has already
+is not stored twice. The commit comes last and keeps the snapshot's id: an interrupted copy leaves no partial
+snapshot and can be rerun.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ class SnapshotCopier:
         return self._target.backend.head(commit.ref.name) is not None
 
     def copy(self, commit: Commit) -> WriteStats:
-        """Copy one snapshot: after this returned, it exists in the other repository.
+        """Copy one snapshot: once this returns, it exists in the other repository.
 
-        :raises IntegrityError: something of it, or of either index, can't be trusted.
+        :raises IntegrityError: part of it, or of either index, can't be trusted.
         """
         if self._index is None or trash.boot_clock() - self._index.loaded > trash.trusted_seconds():
             self._index = self._source.load_index()  # a prune may have moved chunks
@@ -81,7 +81,7 @@ class SnapshotCopier:
             nodes.append(NodeManifest(node=node.node, digest=made.digest, size=made.size))
             indexes += [made.index] if made.index else []
             stats = stats.plus(writer.stats)
-        # False: another copy of it was quicker. Both are whole.
+        # False means that a concurrent copy finished first. Both are complete.
         copied = replace(commit, nodes=tuple(nodes), indexes=tuple(indexes))
         add_commit_in_time(self._target, copied, index=there)
         return stats

@@ -1,6 +1,6 @@
 """Where chunks begin and end. Pure: pages in, cuts out.
 
-A chunk is a row of consecutive data pages. It ends
+A chunk is a run of consecutive data pages. It ends
 
 - after a page whose mix has log2(average / 4096) zero bits,
 - at a gap between addresses,
@@ -31,7 +31,7 @@ _SAMPLE_OFFSET = 5
 _SAMPLE_STRIDE = 64
 _MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 _SHIFT = np.uint64(32)
-# Suspects of being zero are read in full, this many pages at a time (256 KiB stay in the cache).
+# Pages that may be zero are read in full, this many pages at a time (256 KiB stay in the cache).
 _ZERO_BLOCK = 64
 
 
@@ -44,7 +44,7 @@ class ChunkerParams:
     maximum: int = 1 << 20
     """Bytes, whole pages, from `average` to `MAX_CHUNK_SIZE`."""
     seed: int = 0
-    """64 bits that enter every mix, so that chunk lengths tell nothing without the config."""
+    """64 bits that enter every mix, so that chunk lengths reveal nothing without the config."""
 
     def __post_init__(self) -> None:
         if self.average < PAGE_SIZE or self.average & (self.average - 1):

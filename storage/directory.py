@@ -44,7 +44,7 @@ _FOLDER = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _LOCK = ".lock"
 _UNSUPPORTED = {errno.ENOSYS, errno.EOPNOTSUPP}
 _NO_LINKS = _UNSUPPORTED | {errno.EPERM, errno.EACCES, errno.EXDEV, errno.EMLINK, errno.EINVAL, errno.EIO}
-"""link(2) documents EPERM; FUSE servers answer what they like. Real trouble fails the rename as well."""
+"""link(2) documents EPERM; FUSE servers may return anything. Real trouble fails the rename as well."""
 
 
 class StoreUnsuitableError(StoreError):
@@ -108,7 +108,7 @@ class DirectoryBackend(Backend):
             except OSError as error:
                 if error.errno != errno.EIO:
                     raise
-                # A bad sector, most likely: the rest of the store is well.
+                # A bad sector, most likely: the rest of the store is fine.
                 raise ObjectUnreadableError(name=name, store=self.location, what=error.strerror) from error
 
     def list(self, prefix: str) -> Iterator[StoredObject]:
@@ -141,7 +141,7 @@ class DirectoryBackend(Backend):
                     raise
 
     def clock(self) -> float | None:
-        """The file system notes the present, which for a file server is that of its own clock."""
+        """Have the file system record the current time. A file server uses its own clock."""
         with self._reported(""):
             os.utime(self._root)
             return self._root.stat().st_mtime
@@ -240,9 +240,9 @@ class DirectoryBackend(Backend):
 
     @contextmanager
     def _place(self, name: str, *, make: bool = False) -> Iterator[Path]:
-        """A path for `name` whose directories nobody can exchange.
+        """A path for `name` whose directories can't be swapped.
 
-        :param make: those that are missing below the root, durably.
+        :param make: durably create missing directories below the root.
         """
         *folders, last = name.split("/")
         with ExitStack() as opened:
@@ -261,7 +261,7 @@ class DirectoryBackend(Backend):
     def _sweep(self, folder: Path, now: float) -> None:
         """Remove stale temporary files. `now` is the store's own clock, not this machine's."""
         limit = now - self._stale_after.total_seconds()
-        with suppress(OSError):  # tidying up may not fail a write
+        with suppress(OSError):  # cleanup must not fail a write
             for entry in os.scandir(folder):
                 if entry.stat(follow_symlinks=False).st_mtime < limit:
                     Path(entry.path).unlink(missing_ok=True)

@@ -110,7 +110,7 @@ class Fields:
         return value
 
     def optional_sequence(self, key: str) -> Sequence[Any]:
-        """Empty where there is none."""
+        """Empty if the field is missing."""
         return () if self._document.get(key) is None else self.sequence(key)
 
 

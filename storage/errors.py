@@ -1,4 +1,4 @@
-"""Everything that can go wrong in this room, as the user reads it.
+"""The storage errors, as the user reads them.
 
 Two families matter to callers: :class:`IntegrityError` (exit 7) means that bytes in the
 repository are not what they must be, :class:`StoreError` (exit 8) that the store did not do
@@ -16,7 +16,7 @@ from cw_snapshot.errors import CwError, ExitCode
 class IntegrityError(CwError):
     """{name} is damaged: {what}.
 
-    Fix: `cw-snapshot repo verify` lists what else is damaged and which snapshots are whole.
+    Fix: `cw-snapshot repo verify` lists what else is damaged and which snapshots are intact.
     """
 
     exit_code = ExitCode.INTEGRITY
@@ -25,7 +25,7 @@ class IntegrityError(CwError):
 class ConfigDamagedError(IntegrityError):
     """The repository's {name} is damaged: {what}.
 
-    Fix: put back the copy of it that is `spare/config` in the repository, or one from a backup.
+    Fix: restore it from `spare/config` in the repository, or from a backup.
     """
 
 
@@ -46,23 +46,23 @@ class ManifestDamagedError(IntegrityError):
 class IndexDamagedError(IntegrityError):
     """The index {name} is damaged: {what}.
 
-    Fix: `cw-snapshot repo repair-index` makes it anew from the packs; no snapshot is lost by this alone.
+    Fix: `cw-snapshot repo repair-index` rebuilds it from the packs; this alone loses no snapshot.
     """
 
 
 class PackDamagedError(IntegrityError):
     """The pack {name} is damaged: {what}.
 
-    Fix: `cw-snapshot repo verify --read-data --mark` tells which snapshots it harms, and has the next take
-    store anew what was in it; until then restore another one.
+    Fix: `cw-snapshot repo verify --read-data --mark` lists the affected snapshots and makes the next take
+    store the pack's data again. Until then, restore another snapshot.
     """
 
 
 class KeyDamagedError(IntegrityError):
     """The key {name} is damaged: {what}.
 
-    Fix: put back the copy of it below `spare/` in the repository. Or open the repository with another of its
-    keys, add a new one, and remove this one.
+    Fix: restore it from `spare/` in the repository. Or open the repository with another of its keys, add a
+    new one, and remove this one.
     """
 
 
@@ -76,13 +76,14 @@ class TrashDamagedError(IntegrityError):
 class ChunkDamagedError(IntegrityError):
     """Chunk {chunk} in the pack {name} is damaged: {what}.
 
-    Fix: `cw-snapshot repo verify --read-data --mark` tells which snapshots it harms, and has the next take
-    store it anew, which mends them if the job still has it; until then restore another one.
+    Fix: `cw-snapshot repo verify --read-data --mark` lists the affected snapshots and makes the next take
+    store the chunk again. That repairs them if the job still has the data. Until then, restore another
+    snapshot.
     """
 
 
 class ChunkMissingError(IntegrityError):
-    """{count} chunks that {name} needs are in no index, the first is {chunk}.
+    """{count} chunks that {name} needs are in no index; the first is {chunk}.
 
     Fix: `cw-snapshot repo repair-index`; if the chunks are still missing, use another snapshot.
     """
@@ -112,21 +113,22 @@ class UnsupportedFormatError(IntegrityError):
 class ObjectMissingError(IntegrityError):
     """{name} is missing from {store}.
 
-    Fix: `cw-snapshot repo verify` lists what else is missing and which snapshots are whole.
+    Fix: `cw-snapshot repo verify` lists what else is missing and which snapshots are intact.
     """
 
 
 class ObjectTooShortError(IntegrityError):
     """{name} in {store} ends before byte {end}: it was truncated.
 
-    Fix: `cw-snapshot repo verify` lists what else is damaged and which snapshots are whole.
+    Fix: `cw-snapshot repo verify` lists what else is damaged and which snapshots are intact.
     """
 
 
 class ObjectUnreadableError(IntegrityError):
     """{name} in {store} can't be read: {what}.
 
-    Fix: its disk or file server fails, see `dmesg`; `cw-snapshot repo copy --all` saves what can be read.
+    Fix: its disk or file server is failing; see `dmesg`. `cw-snapshot repo copy --all` saves what can be
+    read.
     """
 
 
@@ -156,7 +158,7 @@ class NotEncryptedError(CwError):
     """A key was given, but the repository {store} is not encrypted.
 
     Fix: check the address, and whether somebody has replaced the repository. To use it as it is, give no key:
-    an empty --passphrase-file or --key-file stands for none.
+    an empty --passphrase-file or --key-file means none.
     """
 
     exit_code = ExitCode.INTEGRITY
@@ -165,25 +167,25 @@ class NotEncryptedError(CwError):
 class KeyNotFoundError(CwError):
     """The repository has no key {key}.
 
-    Fix: `cw-snapshot repo key list` shows those that it has.
+    Fix: `cw-snapshot repo key list` shows its keys.
     """
 
     exit_code = ExitCode.NOT_FOUND
 
 
 class KeyInUseError(CwError):
-    """The key {key} has just opened the repository, and is not removed: nobody might have another.
+    """The key {key} has just opened the repository and can't be removed: it may be the only usable one.
 
-    Fix: give the secret of the key that is to stay, if need be after `cw-snapshot repo key add`.
+    Fix: give the secret of the key you want to keep. If needed, run `cw-snapshot repo key add` first.
     """
 
     exit_code = ExitCode.REFUSED
 
 
 class KeyNeededStillError(CwError):
-    """The key {key} was put back: somebody else has removed {gone}, by which the repository was opened.
+    """The key {key} was put back: somebody else has removed {gone}, which opened the repository.
 
-    Fix: agree on who keeps which key; `cw-snapshot repo key list` shows those that there are.
+    Fix: agree on who keeps which key; `cw-snapshot repo key list` shows the current keys.
     """
 
     exit_code = ExitCode.REFUSED
@@ -195,7 +197,7 @@ class KeyNeededStillError(CwError):
 class StoreError(CwError):
     """The store {store} failed: {what}.
 
-    Fix: see the evidence; repeat when the store answers again.
+    Fix: see the evidence; retry when the store answers again.
     """
 
     exit_code = ExitCode.UNREACHABLE
@@ -204,14 +206,14 @@ class StoreError(CwError):
 class StoreUnreachableError(StoreError):
     """The store {store} can't be reached: {what}.
 
-    Fix: check that it is mounted or running, and repeat.
+    Fix: check that it is mounted or running, and retry.
     """
 
 
 class StoreFullError(StoreError):
     """The store {store} is full: {what}.
 
-    Fix: free space or raise the quota, and repeat; nothing half-written is counted as a snapshot.
+    Fix: free space or raise the quota, and retry. A partial write never counts as a snapshot.
     """
 
 
@@ -242,7 +244,7 @@ class StoreDeniedError(StoreNotPermittedError):
     """The store {store} denied it: {what}.
 
     Fix: these keys need s3:ListBucket on the bucket, and s3:GetObject, s3:PutObject and s3:DeleteObject on
-    what is below the prefix.
+    everything below the prefix.
     """
 
 
@@ -256,7 +258,7 @@ class StoreCertificateError(StoreError):
 class BucketNotFoundError(StoreError):
     """There is no bucket {bucket}: {store}.
 
-    Fix: create the bucket, or correct the address; it is never created here.
+    Fix: create the bucket, or correct the address; cw-snapshot never creates buckets.
     """
 
     exit_code = ExitCode.NOT_FOUND
@@ -268,8 +270,8 @@ class BucketNotFoundError(StoreError):
 class RepositoryNotFoundError(CwError):
     """There is no repository at {store}.
 
-    Fix: check the address, and whether what it lies on is mounted. Only where there never was one, create it
-    with `cw-snapshot repo init`.
+    Fix: check the address, and that its file system is mounted. Create a repository with
+    `cw-snapshot repo init` only if there never was one.
     """
 
     exit_code = ExitCode.NOT_FOUND
@@ -278,7 +280,7 @@ class RepositoryNotFoundError(CwError):
 class RepositoryExistsError(CwError):
     """There is already a repository at {store}: {what}.
 
-    Fix: use it as it is, or choose an empty place.
+    Fix: use it as it is, or choose an empty location.
     """
 
     exit_code = ExitCode.USAGE
@@ -287,7 +289,7 @@ class RepositoryExistsError(CwError):
 class SameRepositoryError(CwError):
     """{target} is the repository {source} itself; there is nothing to copy.
 
-    Fix: name another one with `--to`; `cw-snapshot repo init --repo URL` makes it.
+    Fix: name another one with `--to`; `cw-snapshot repo init --repo URL` creates it.
     """
 
     exit_code = ExitCode.USAGE
@@ -315,7 +317,7 @@ class BadIdentityError(CwError):
 class SnapshotNotFoundError(CwError):
     """There is no snapshot "{token}".
 
-    Fix: `cw-snapshot list` shows what there is; latest:JOB means the newest of a job.
+    Fix: `cw-snapshot list` shows all snapshots; latest:JOB means the newest of a job.
     """
 
     exit_code = ExitCode.NOT_FOUND
@@ -324,7 +326,7 @@ class SnapshotNotFoundError(CwError):
 class NameTakenError(CwError):
     """A new snapshot can't be named "{name}": {why}.
 
-    Fix: choose another name; `cw-snapshot list` shows those that are taken.
+    Fix: choose another name; `cw-snapshot list` shows the names in use.
     """
 
     exit_code = ExitCode.REFUSED
@@ -340,9 +342,9 @@ class SnapshotPinnedError(CwError):
 
 
 class SnapshotAmbiguousError(CwError):
-    """The name "{token}" fits {count} snapshots.
+    """The name "{token}" matches {count} snapshots.
 
-    Fix: give one of these ids, or more of it.
+    Fix: give one of these ids, or a longer prefix.
     """
 
     exit_code = ExitCode.USAGE
@@ -368,18 +370,19 @@ class PrunedMeanwhileError(CwError):
 
 
 class NoRoomToCondemnError(StoreFullError):
-    """The store {store} is so full that a prune can't write down what is to be freed: {what}.
+    """The store {store} is so full that a prune can't write down what to free: {what}.
 
-    Fix: `cw-snapshot rm` a snapshot, which may make room enough, and prune again. Else stop whatever uses the
-    repository, and run `cw-snapshot repo prune --alone --grace 0`, which frees before it writes.
+    Fix: `cw-snapshot rm` a snapshot, which may free enough space, and prune again. Otherwise stop everything
+    that uses the repository, and run `cw-snapshot repo prune --alone --grace 0`, which frees before it
+    writes.
     """
 
 
 class PruneRefusedError(IntegrityError):
-    """Nothing was pruned: what snapshots need can't be told, because {count} objects are damaged or missing.
+    """Nothing was pruned: {count} objects are damaged or missing, so it is unknown what the snapshots need.
 
-    Fix: `cw-snapshot repo repair-index` mends indexes; delete a snapshot that can't be mended with
-    `cw-snapshot rm`.
+    Fix: `cw-snapshot repo repair-index` repairs indexes. Use `cw-snapshot rm` to delete a snapshot that can't
+    be repaired.
     """
 
 

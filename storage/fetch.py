@@ -21,7 +21,7 @@ from cw_snapshot.storage.plan import ChunkTable, Read, ReadLimits, chunk_table, 
 from cw_snapshot.storage.sealing import PackSealer, Sealer
 
 BATCH_BYTES = 2 << 20
-"""Of chunks that are opened together, unless a single one is longer."""
+"""Most bytes of chunks decoded together, unless a single chunk is longer."""
 
 
 def read_stored(backend: Backend, index: ChunkIndex, read: Read) -> Bytes:
@@ -35,7 +35,7 @@ class Chunks:
 
     data: memoryview
     places: list[tuple[int, int, int]]
-    """Of each: its row in the table, and where in `data` it begins and ends."""
+    """Per chunk: its row in the table, and where in `data` it begins and ends."""
 
 
 class Fetcher:
@@ -51,8 +51,8 @@ class Fetcher:
         *,
         others: bool = True,
     ) -> None:
-        """:param key: of the chunk ids.
-        :param others: in the place of a damaged chunk give another copy, if one is whole.
+        """:param key: the key for chunk ids.
+        :param others: replace a damaged chunk with an intact copy, if there is one.
         """
         self._others = others
         self._backend = backend
@@ -61,13 +61,13 @@ class Fetcher:
         self._key = key
         self._sealer = sealer
         self._decompressor = Decompressor()
-        # Used again and again: it stays in the processor's caches, and the kernel need not make new pages.
+        # Reused, so it stays in the CPU caches and the kernel allocates no new pages.
         self._opened = self._chunks = np.empty(0, np.uint8)
 
     def chunks(
         self, read: Read, on_damage: Callable[[ChunkDamagedError], None] | None = None
     ) -> Iterator[tuple[int, memoryview]]:
-        """Row and bytes of every chunk of `read`. The bytes are good until the next is asked for."""
+        """Row and bytes of every chunk of `read`. The bytes are valid until the next iteration."""
         for found in self.batches(read, on_damage):
             for row, begin, end in found.places:
                 yield row, found.data[begin:end]
@@ -79,13 +79,13 @@ class Fetcher:
         *,
         stored: Bytes | None = None,
     ) -> Iterator[Chunks]:
-        """Every chunk of `read`, many at a time. What comes out has the right hash, always.
+        """Every chunk of `read`, in batches. Each chunk returned has the right hash.
 
-        The memory of a batch is that of the next.
+        The next batch reuses the memory.
 
         :param on_damage: called for a damaged chunk, which is left out unless there is another copy; without
             it the damage is raised if there is none.
-        :param stored: what `read_stored` gave, if that was asked before.
+        :param stored: the result of an earlier `read_stored`, if any.
         """
         data = memoryview(read_stored(self._backend, self._index, read) if stored is None else stored)
         pack = self._sealer.pack(self._index.pack_salts[read.pack])
@@ -111,7 +111,7 @@ class Fetcher:
             first, before = last, before + bounds[-1]
 
     def _copy(self, row: int, place: memoryview) -> bool:
-        """Fill `place` with another copy of a damaged chunk, if there is one that is whole."""
+        """Fill `place` with an intact copy of a damaged chunk, if there is one."""
         chunk = self._table.ids[row : row + 1]
         for at in self._index.copies(chunk):
             table = chunk_table(chunk, np.zeros(1, np.int64), at[None], self._index)
@@ -129,9 +129,9 @@ class Fetcher:
     def _open(
         self, data: memoryview, begin: int, rows: slice, pack: PackSealer, bounds: list[int]
     ) -> dict[int, str]:
-        """Make the chunks of `rows`, which go to `bounds` of our memory; what is wrong, by row.
+        """Decode the chunks of `rows` into our buffer at `bounds`. Returns errors by row.
 
-        :param data: of the pack, from `begin` on.
+        :param data: the pack's bytes, starting at `begin`.
         """
         table = self._table
         offset, stored = table.offset[rows], table.stored[rows]
@@ -153,7 +153,7 @@ class Fetcher:
         if b"".join(ids) != expected:
             for number, found in enumerate(ids):
                 if found != expected[ID_BYTES * number : ID_BYTES * (number + 1)]:
-                    faults.setdefault(number, "its bytes do not have the hash that is its id")
+                    faults.setdefault(number, "its hash does not match its id")
         return {rows.start + number: fault for number, fault in faults.items()}
 
 

@@ -16,7 +16,7 @@ from cw_snapshot.storage.sealing import Sealer
 def read_footers(
     backend: Backend, sealer: Sealer, sizes: Mapping[str, int]
 ) -> tuple[list[IndexedPack], list[IntegrityError]]:
-    """What an index would say of these packs, by digest; and what is wrong with those that can't be read.
+    """The index data of these packs by digest, and the errors of unreadable ones.
 
     :param sizes: bytes of each pack, by digest.
     """

@@ -6,10 +6,10 @@ from pathlib import Path
 
 
 def given_path(text: str | Path) -> Path:
-    """A path from what somebody wrote; a :class:`Path` is one already.
+    """Parse a user-supplied path. A :class:`Path` is returned unchanged.
 
-    `~` and `~USER` at its beginning are home folders, as for a shell, which expands them neither in
-    `--repo=~/x` nor in any file. Taken literally, `~/x` would be another place in every folder.
+    A leading `~` or `~USER` means a home folder. A shell expands neither in `--repo=~/x` or in a file. Taken
+    literally, `~/x` would depend on the working directory.
 
     :raises ValueError: there is no such user.
     """

@@ -36,7 +36,7 @@ from cw_snapshot.storage.sealing import SALT_SIZE, Sealer
 VERSION = 1
 ENCRYPTED_VERSION = 2
 MAX_INDEX_SIZE = 4 << 30
-"""Bytes of one index object that a reader accepts: 75 million chunks."""
+"""Largest index object that a reader accepts, in bytes: 75 million chunks."""
 
 _MAGIC = b"CWSNINDX"
 _HEADER = struct.Struct("<8sIIQ16s")
@@ -49,7 +49,7 @@ _INTERIM = 0xFFFF_FFFF
 
 _Word = TypeVar("_Word", np.uint64, np.uint32, np.uint8)
 
-# More neighbours than this that have equal first words, and are different, are no hashes.
+# Real hashes never give more distinct ids than this with the same first word.
 _MAX_TWINS = 256
 
 
@@ -62,9 +62,9 @@ class IndexedPack:
     """Bytes of the whole object."""
     entries: Entries
     salt: bytes
-    """Of an encrypted pack, else empty."""
+    """Empty unless the pack is encrypted."""
     interim: bool = False
-    """Indexed before its writer had finished: that may still run for hours."""
+    """Indexed before its writer finished. The writer may run for hours more."""
 
 
 def encode_index(packs: Sequence[IndexedPack], sealer: Sealer, *, unique: bool = False) -> Bytes:
@@ -72,7 +72,7 @@ def encode_index(packs: Sequence[IndexedPack], sealer: Sealer, *, unique: bool =
 
     Without encryption, the same packs in any order give the same bytes.
 
-    :param unique: never the same: random bytes make sure of that.
+    :param unique: add random bytes, so that the result is never the same.
     """
     packs = sorted(packs, key=lambda pack: pack.digest)
     version, record = _form(sealer)
@@ -114,7 +114,7 @@ def decode_index(data: Bytes, name: str, sealer: Sealer) -> list[IndexedPack]:
         raise ForeignObjectError(name=name, found=owner.hex(), expected=sealer.repository_id)
     entries_at = _HEADER.size + pack_count * record.itemsize
     if len(data) != entries_at + total * ENTRY_SIZE:
-        raise IndexDamagedError(name=name, what="its size does not fit what it says it holds")
+        raise IndexDamagedError(name=name, what="its size does not match its header")
     table = np.frombuffer(data, dtype=record, count=pack_count, offset=_HEADER.size)
     if int(table["count"].sum(dtype=np.uint64)) != total:
         raise IndexDamagedError(name=name, what="its packs do not add up to its entries")
@@ -124,7 +124,7 @@ def decode_index(data: Bytes, name: str, sealer: Sealer) -> list[IndexedPack]:
         size, count = int(row["size"]), int(row["count"])
         part = entries[begin : begin + count]
         if not HEADER_SIZE + TRAILER_SIZE <= size <= MAX_PACK_SIZE:
-            raise IndexDamagedError(name=name, what="a pack has a size that can't be")
+            raise IndexDamagedError(name=name, what="a pack has an invalid size")
         salt = row["salt"].tobytes() if sealer.encrypts else b""
         Footer(part, salt).check(size, name, IndexDamagedError)
         packs.append(
@@ -155,8 +155,8 @@ class Locations:
 class ChunkIndex:
     """All chunks of a repository, sorted by id: 49 bytes per chunk. Immutable, so thread-safe.
 
-    Packs are of three classes. *Sound* ones are there. *Condemned* ones are there, and a prune will
-    delete them: what is in them can be read, but a take stores it again. *Lost* ones are not there.
+    There are three classes of packs. *Sound* packs exist. *Condemned* packs exist until a prune deletes them:
+    their chunks are readable, but a take stores them again. *Lost* packs are missing.
     """
 
     def __init__(
@@ -171,7 +171,7 @@ class ChunkIndex:
         """Build from `packs`; `lost` and `condemned` hold the digests of those that are not sound.
 
         :param loaded: when loading began, by `trash.boot_clock`; if not given, long ago.
-        :param complete: there is no other pack: what is not here is nowhere.
+        :param complete: there are no other packs, so a chunk missing here does not exist.
         :raises IndexDamagedError: the ids can't be hashes.
         """
         # Sound packs come first, and the sort is stable: of several copies of a chunk the most
@@ -289,8 +289,8 @@ def _joined(parts: Sequence[NDArray[Any]], dtype: type[_Word]) -> NDArray[_Word]
 
 
 def _check_spread(head: NDArray[np.uint64], tail: NDArray[np.uint64]) -> None:
-    """Copies of one chunk are no twins: hundreds of jobs whose first takes run at once each store what they
-    have in common."""
+    """Copies of one chunk are not collisions: hundreds of jobs whose first takes run at once each store their
+    common chunks."""
     same = np.flatnonzero(head[1:] == head[:-1])
     if int((tail[same] != tail[same + 1]).any(axis=1).sum()) > _MAX_TWINS:
         raise IndexDamagedError(name="of the repository", what="it holds ids that can't be hashes")

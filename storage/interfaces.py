@@ -1,4 +1,4 @@
-"""What a caller brings: sources and sinks of pages, and the broker that shares out chunks.
+"""What a caller provides: sources and sinks of pages, and the broker that assigns chunks.
 
 Everything stored is a *stream*: a named sparse range of pages addressed by byte offset. For a
 process the addresses are its virtual addresses; for a file they are file offsets, with the last
@@ -19,8 +19,8 @@ from cw_snapshot.storage.pages import Bytes
 class PageSource(Protocol):
     """Pages to store, for example the memory of one stopped process.
 
-    All three methods may block and may raise; whatever they raise ends the whole operation and
-    reaches the caller of it unchanged.
+    All three methods may block and may raise; whatever they raise aborts the whole operation and reaches its
+    caller unchanged.
     """
 
     def runs(self) -> Sequence[tuple[int, int]]:
@@ -34,9 +34,9 @@ class PageSource(Protocol):
     def read_into(self, start: int, buffer: memoryview) -> None:
         """Fill `buffer` (whole pages, within one run) with the bytes at `start`, wholly, or raise.
 
-        Thread-safe. Called once for each byte, in ascending order, but for one step back: reading may begin
-        in the middle. What `buffer` held before is
-        undefined, so a short read that is not raised becomes wrong memory in a snapshot.
+        Thread-safe. Called once for each byte, in ascending order, except for one step back: reading may
+        begin in the middle. What `buffer` held before is undefined, so a short read that is not raised
+        becomes wrong memory in a snapshot.
         """
         ...
 
@@ -63,8 +63,8 @@ class PageSink(Protocol):
     def write(self, pieces: Sequence[Piece]) -> None:
         """Write pieces that ascend and do not overlap; there is at least one.
 
-        They must not be kept after returning. The last page of a file is padded with zeros: a
-        sink for a file cuts it to the stream's size.
+        They must not be kept after returning. The last page of a file is padded with zeros: a sink for a file
+        truncates it to the stream's size.
         """
         ...
 
@@ -79,18 +79,17 @@ class Claim(Enum):
     KNOWN = "known"
     """The repository holds it already."""
     PEER = "peer"
-    """Somebody in this operation (perhaps the asker itself, earlier) stores it."""
+    """A member of this operation stores it (perhaps the caller, from an earlier claim)."""
     YOURS = "yours"
-    """The asker has to store it."""
+    """The caller must store it."""
 
 
 class ChunkBroker(Protocol):
     """Decides who stores which chunk during one operation.
 
-    For every id, exactly one asker of the operation ever gets YOURS, and none does when the
-    repository holds the chunk. If the one that got YOURS fails, the operation fails: there is no
-    commit, so nobody relies on the missing chunk. A broker is made for one operation and not
-    used again.
+    For every id, exactly one caller in the operation ever gets YOURS, and none does when the repository holds
+    the chunk. If the one that got YOURS fails, the operation fails: there is no commit, so nobody relies on
+    the missing chunk. A broker is made for one operation and not used again.
     """
 
     def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:

@@ -20,8 +20,8 @@ from cw_snapshot.storage.index import IndexedPack, encode_index
 from cw_snapshot.storage.sealing import Sealer
 
 _GROWTH = 4
-"""The next one is due when the indexed bytes can grow by a quarter. An interruption then wastes at most a
-fifth of what was stored, and 100 GiB need about 30 objects: every reader has to read them all."""
+"""The next interim index is due when the indexed bytes can grow by a quarter. An interruption then wastes at
+most a fifth of what was stored, and 100 GiB need about 30 objects: every reader has to read them all."""
 
 
 class IndexWriter:

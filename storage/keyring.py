@@ -1,4 +1,4 @@
-"""The keys of one encrypted repository: finding the one that fits, adding and removing."""
+"""The keys of one encrypted repository: finding the matching one, adding and removing."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Keyring:
         self._repository_id = repository_id
 
     def list(self) -> tuple[list[StoredKey], list[IntegrityError]]:
-        """All keys, the oldest first; and what is wrong with those that can't be read."""
+        """All keys, oldest first, and the errors of unreadable ones."""
         found, problems = [], []
         for entry in list(self._backend.list(layout.KEYS)):
             try:
@@ -60,7 +60,7 @@ class Keyring:
             except IntegrityError as error:
                 problems.append(error)
                 continue
-            if key.repository_id == self._repository_id:  # not what an init that was cut off has left
+            if key.repository_id == self._repository_id:  # skip leftovers of an interrupted init
                 found.append(key)
         return sorted(found, key=lambda key: (key.created, key.id)), problems
 
@@ -68,7 +68,7 @@ class Keyring:
         """The master key, by the first of `secrets` that opens any key.
 
         :raises KeyNeededError: there are no secrets.
-        :raises WrongKeyError: none fits.
+        :raises WrongKeyError: none matches.
         """
         if not secrets:
             raise KeyNeededError(store=self._backend.location)
@@ -102,13 +102,13 @@ class Keyring:
         return key_id
 
     def remove(self, key_id: str, opened_by: str | None) -> None:
-        """Remove a key, so that its secret opens the repository no more.
+        """Remove a key, so that its secret no longer opens the repository.
 
-        :param opened_by: the key by which the repository was opened. It can't be removed: so there is always
-            one left, and somebody has its secret.
-        :raises KeyInUseError: it is that one.
+        :param opened_by: the key that opened the repository. It can't be removed, so one key with a known
+            secret always remains.
+        :raises KeyInUseError: it is the key that opened the repository.
         :raises KeyNotFoundError: there is none with this id.
-        :raises KeyNeededStillError: somebody else has removed that one at the same time.
+        :raises KeyNeededStillError: somebody else has removed `opened_by` at the same time.
         """
         if key_id == opened_by:
             raise KeyInUseError(key=key_id)
@@ -121,7 +121,7 @@ class Keyring:
             raise KeyNotFoundError(key=key_id) from error
         for copy in (layout.SPARE + name, name):
             self._backend.delete(copy)
-        # Two that each remove the other's key: the later one sees it here.
+        # If two callers remove each other's key, the later one notices here.
         if opened_by is not None and self._backend.head(layout.key_name(opened_by)) is None:
             self._put(name, data)
             raise KeyNeededStillError(key=key_id, gone=opened_by)

@@ -1,7 +1,7 @@
-"""Keys: what a person or a machine has to have to open an encrypted repository.
+"""Keys: the secrets that open an encrypted repository.
 
-Each object `keys/<id>` holds the repository's master key, wrapped by one passphrase or one key file. They
-can be added and removed without touching anything else; the master key stays what it is.
+Each object `keys/<id>` holds the repository's master key, wrapped by one passphrase or one key file. They can
+be added and removed without touching anything else; the master key never changes.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from cw_snapshot.storage.sealing import KEY_SIZE, SALT_SIZE, TAG_SIZE, derive_ke
 
 SCHEMA = "cw-snapshot/key/1"
 MAX_KEY_OBJECT = 64 << 10
-"""Bytes of a key object that a reader accepts."""
+"""Largest key object that a reader accepts, in bytes."""
 ID_SIZE = 8
 LEAST_KEY_FILE = 32
-"""Bytes of a key file."""
+"""Minimum size of a key file, in bytes."""
 LONGEST_LABEL = 200
 
 _PASSPHRASE, _KEY_FILE = "argon2id", "hkdf-sha256"
@@ -32,7 +32,8 @@ _ONLY = bytes(12)
 """The nonce of a key that seals one thing."""
 
 _MOST_MEMORY, _MOST_PASSES, _MOST_LANES = 4 << 20, 64, 64
-"""Beyond what any key of ours asks for: who can write to the store must not make readers work for ever."""
+"""Higher than any of our keys needs. Write access to the store must not be enough to keep readers busy
+forever."""
 
 
 @dataclass(frozen=True)
@@ -69,7 +70,7 @@ Secret = WrappingSecret | MasterKey
 
 @dataclass(frozen=True)
 class Effort:
-    """What trying one passphrase costs, as RFC 9106 recommends it for machines with little memory."""
+    """The cost of trying one passphrase, as RFC 9106 recommends for low-memory machines."""
 
     memory_kib: int = 64 << 10
     passes: int = 3
@@ -105,7 +106,7 @@ class StoredKey:
 def wrap_key(
     master: bytes, secret: WrappingSecret, repository_id: str, label: str = "", effort: Effort | None = None
 ) -> tuple[str, bytes]:
-    """Id and bytes of a new key object, by which `secret` opens the repository."""
+    """Id and bytes of a new key object, which lets `secret` open the repository."""
     effort = effort or Effort()
     kdf: dict[str, Any] = {"algorithm": _KEY_FILE, "salt": secrets.token_hex(SALT_SIZE)}
     if isinstance(secret, Passphrase):
@@ -170,7 +171,7 @@ def _kind(name: str, kdf: Fields) -> str:
     lanes = kdf.number("lanes", below=_MOST_LANES + 1)
     passes = kdf.number("passes", below=_MOST_PASSES + 1)
     if not passes or not lanes or kdf.number("memory_kib", below=_MOST_MEMORY + 1) < 8 * lanes:
-        raise ValueError("its passphrase would be hashed in a way that can't be")
+        raise ValueError("its passphrase hashing parameters are invalid")
     return Passphrase.kind
 
 
@@ -190,5 +191,5 @@ def _wrapping_key(secret: WrappingSecret, kdf: dict[str, Any]) -> bytes:
 
 
 def _bound(document: dict[str, Any]) -> bytes:
-    """All of a key object but the wrapped key: nothing of it can be changed without being noticed."""
+    """The key object without the wrapped key. Any change to it is detected."""
     return canonical({k: v for k, v in document.items() if k not in ("wrapped", "checksum")})

@@ -1,9 +1,9 @@
 """Packs under construction, one per lane, and their way to the store.
 
-A lane keeps chunks that will be read together in the same packs: one per rank, one for small
-files. A full pack is handed to the uploaders; its buffer comes back when it is durable. When no
-buffer is free and none is on its way, the fullest open pack of another lane is sealed early:
-more lanes than buffers make smaller packs, never a standstill.
+A lane keeps chunks that will be read together in the same packs: one per rank, one for small files. A full
+pack is handed to the uploaders; its buffer comes back when it is durable. When no buffer is free and none is
+on its way, the fullest open pack of another lane is sealed early: more lanes than buffers make smaller packs,
+never a deadlock.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class _OpenPack:
         self.buffer = buffer
         self.builder = PackBuilder(buffer.data, sealer, target=target, max_entries=max_entries)
         self.filling = 0
-        """Threads that bring frames into it."""
+        """Threads that are copying frames into it."""
 
 
 class LanePacks:
@@ -82,7 +82,7 @@ class LanePacks:
                 pack.filling += 1
                 if pack.builder.full:
                     self._seal(lane)
-            for at, frame in rooms:  # encrypts, which is not in the way of other threads
+            for at, frame in rooms:  # encrypts without blocking other threads
                 pack.builder.fill(at, frame)
             with self._monitor.changed:
                 pack.filling -= 1
@@ -94,7 +94,7 @@ class LanePacks:
         return not self._sealed.empty
 
     def finish(self) -> list[IndexedPack]:
-        """Seal what is open and wait until everything is durable; all packs that were stored."""
+        """Seal the open packs and wait until all are durable. Returns all stored packs."""
         with self._monitor.changed:
             for lane in list(self._open):
                 self._seal(lane)
@@ -108,7 +108,7 @@ class LanePacks:
         self._crew.join()
 
     def _pack_of(self, lane: str) -> _OpenPack:
-        """The lane's open pack, or a new one. The caller holds the lock, which is let go in waiting."""
+        """The lane's open pack, or a new one. The caller holds the lock, which is released while waiting."""
         while lane not in self._open:
             if self._buffers.available:
                 sealer = self._sealer.new_pack()

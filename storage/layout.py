@@ -17,13 +17,13 @@ MANIFESTS = "manifests/"
 SNAPSHOTS = "snapshots/"
 KEYS = "keys/"
 SPARE = "spare/"
-"""Copies of the few small objects without which nothing can be read, to be put back by hand."""
+"""Copies of the few small objects without which nothing can be read, to be restored by hand."""
 PINS = "pins/"
 TRASH = "trash/"
 PROBES = "probes/"
-"""Objects that live for a moment, to find out what the store can."""
+"""Short-lived objects that probe the store's capabilities."""
 BAD = "bad/"
-"""Marks of snapshots that could not be restored, or were found damaged."""
+"""Marks for snapshots that could not be restored, or were found damaged."""
 
 _DIGEST = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
@@ -82,5 +82,5 @@ def read_addressed(backend: Backend, name: str, *, limit: int, damaged: type[Int
     """Like `read_whole`, and `damaged` is raised unless the content has the hash in its name."""
     data = read_whole(backend, name, limit=limit, damaged=damaged)
     if content_digest(data) != digest_of(name):
-        raise damaged(name=name, what="its content does not have the hash that is its name")
+        raise damaged(name=name, what="its hash does not match its name")
     return data

@@ -1,4 +1,4 @@
-"""Reading all index objects of a repository, beside those who write and replace them."""
+"""Reading all index objects of a repository while others write and replace them."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def load_index(
 
 
 def _read_indexes(repository: Repository, on_damage: OnDamage) -> dict[str, IndexedPack]:
-    """All packs that are indexed, although prunes and takes replace index objects meanwhile."""
+    """All packs that are indexed, even if prunes and takes replace index objects meanwhile."""
 
     def read(digest: str) -> list[IndexedPack] | IntegrityError:
         try:

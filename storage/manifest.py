@@ -30,11 +30,11 @@ from cw_snapshot.storage.sealing import Sealer
 VERSION = 1
 SCHEMA = "cw-snapshot/manifest/1"
 MAX_MANIFEST_SIZE = 1 << 30
-"""Bytes of a manifest object that a reader accepts."""
+"""Largest manifest object that a reader accepts, in bytes."""
 MAX_PAYLOAD_SIZE = 2 << 30
-"""Bytes of its decompressed payload that a reader accepts: some 40 million extents."""
+"""Largest decompressed payload that a reader accepts, in bytes: some 40 million extents."""
 MAX_HEADER_SIZE = 64 << 20
-"""Bytes of the JSON header in it that a reader accepts."""
+"""Largest JSON header that a reader accepts, in bytes."""
 PAYLOAD_ALLOWANCE = 4 << 20
 MAX_RATIO = 256
 """A payload has at most `PAYLOAD_ALLOWANCE` bytes and `MAX_RATIO` times those of the object: a small object
@@ -71,11 +71,11 @@ class Stream:
 @dataclass(frozen=True)
 class Manifest:
     metadata: Mapping[str, Any]
-    """The caller's; not looked at here."""
+    """Caller data; opaque here."""
     streams: Mapping[str, Stream]
     """By name, in the order they were stored."""
     chunks: Ids
-    """The different chunks of all streams."""
+    """The distinct chunks of all streams."""
 
 
 @dataclass(frozen=True)
@@ -95,11 +95,11 @@ def check_stream_name(name: str) -> None:
     if not 0 < len(name) <= _MAX_NAME or not name.isprintable():
         raise ValueError(f"{name[:80]!r} can't name a stream")
     if any(part in ("", ".", "..") for part in name.split("/")):
-        raise ValueError(f"{name[:80]!r} has a part that can't be in the name of a stream")
+        raise ValueError(f"{name[:80]!r} has a part that is not allowed in a stream name")
 
 
 def join_zero_extents(extents: Extents) -> Extents:
-    """Join ZERO extents that touch. They were found read by read; the manifest tells nothing of that."""
+    """Join adjacent ZERO extents, so that read boundaries do not show in the manifest."""
     if len(extents) < 2:
         return extents
     pages = extents["pages"].astype(np.uint64)
@@ -133,7 +133,7 @@ def encode_manifest(manifest: Manifest, sealer: Sealer) -> Bytes:
             "streams": table,
         }
     )
-    header += b" " * (-len(header) % 8)  # so that the tables behind it are aligned
+    header += b" " * (-len(header) % 8)  # so that the tables after it are aligned
     payload = b"".join(
         [
             _COUNTS.pack(len(header), len(manifest.chunks), at),
@@ -152,7 +152,7 @@ def encode_manifest(manifest: Manifest, sealer: Sealer) -> Bytes:
     ):
         if size > limit:
             raise ValueError(f"the manifest, or a part of it, would have {size} bytes; {limit} are allowed")
-    # The mark makes the name one of its own, as that of a pack.
+    # The mark makes the name unique, as for a pack.
     return sealer.seal(_HEADER.pack(_MAGIC, VERSION, secrets.randbits(32), len(payload)) + packed, _KIND)
 
 
@@ -215,7 +215,7 @@ def _split(payload: bytes) -> tuple[dict[str, Any], Ids, Extents]:
 
 
 def _check_extents(extents: Extents, chunk_count: int) -> None:
-    """Raise ValueError for an extent that can't be, or two that disagree about a chunk's length."""
+    """Raise ValueError for an invalid extent, or two that disagree about a chunk's length."""
     start, pages, chunk = extents["start"], extents["pages"].astype(np.uint64), extents["chunk"]
     if (pages == 0).any() or (start % PAGE_SIZE != 0).any():
         raise ValueError("an extent is not made of whole pages")
@@ -226,7 +226,7 @@ def _check_extents(extents: Extents, chunk_count: int) -> None:
     if (chunk >= chunk_count).any():
         raise ValueError("an extent names a chunk that is not listed")
     if (pages > MAX_CHUNK_SIZE // PAGE_SIZE).any():
-        raise ValueError("a chunk is longer than any can be")
+        raise ValueError("a chunk is longer than the maximum")
     lengths = np.zeros(chunk_count, dtype=np.uint64)
     lengths[chunk] = pages
     if (lengths[chunk] != pages).any():
@@ -250,7 +250,7 @@ def _streams(table: Sequence[Any], extents: Extents) -> dict[str, Stream]:
         _check_order(own, name, size)
         streams[name] = Stream(name=name, size=size, extents=own)
     if at != len(extents):
-        raise ValueError("there are extents of no stream")
+        raise ValueError("some extents belong to no stream")
     return streams
 
 

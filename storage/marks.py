@@ -1,10 +1,10 @@
-"""Marks of snapshots that are no good: they could not be restored, or were found damaged.
+"""Marks for bad snapshots: they could not be restored, or were found damaged.
 
-A mark is an empty object; that it is there is all it says. It lies in the repository, so that a job that
-is started again on another machine doesn't try in vain what failed here.
+A mark is an empty object. It lives in the repository, so that a job restarted on another machine does not
+retry a snapshot that failed here.
 
-Packs that are no good are condemned, as a prune does it: what is in them can still be read, but takes store
-it again. Otherwise one flipped bit in what a job never changes would be in all its later snapshots, too.
+Bad packs are condemned, as in a prune: their chunks stay readable, but takes store them again. Otherwise one
+flipped bit in data that a job never changes would damage all its later snapshots.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from cw_snapshot.storage.repository import Repository
 
 
 def mark_bad(repository: Repository, ref: SnapshotRef) -> None:
-    """From now on a snapshot is no good. Its mark goes when the snapshot is deleted."""
+    """Mark a snapshot as bad. Deleting the snapshot removes the mark."""
     repository.backend.put(layout.mark_name(ref.job, ref.snapshot), b"")
 
 
 def unmark(repository: Repository, ref: SnapshotRef) -> None:
-    """It is good after all."""
+    """Remove a snapshot's mark."""
     repository.backend.delete(layout.mark_name(ref.job, ref.snapshot))
 
 
 def bad_snapshots(repository: Repository, job: str | None = None) -> set[SnapshotRef]:
-    """All that are marked, or those of one job."""
+    """All marked snapshots, or those of one job."""
     prefix = layout.BAD
     if job is not None:
         check_identity("job id", job)
@@ -41,10 +41,10 @@ def bad_snapshots(repository: Repository, job: str | None = None) -> set[Snapsho
 
 
 def distrust_packs(repository: Repository, problems: Iterable[CwError]) -> None:
-    """From now on no take relies on the packs that `problems` call damaged.
+    """Stop takes from relying on the packs that `problems` report as damaged.
 
-    A prune copies what is whole in them, and deletes them when no snapshot needs the rest: because it is
-    gone, or because a later take has stored the same again.
+    A prune copies their intact chunks. It deletes the packs once no snapshot needs the rest, because the
+    snapshot is gone or a later take stored the same chunks again.
     """
     damaged = {
         digest

@@ -1,9 +1,8 @@
-"""Replacing index objects: many small ones by few, and those that name packs that are gone.
+"""Merging small index objects, and rewriting those that name deleted packs.
 
-Every reader reads every index object. An index object is deleted only by who has written another one
-of all that it held, so at any instant each pack is in one at least; readers look again for one that
-vanished before them. Each new one has a name of its own, also if its content was there before:
-otherwise two merges could each delete what the other relies on.
+Every reader reads every index object. A merge deletes one only after writing all its content to another, so
+each pack is always in at least one. Readers list again if one vanishes. Each new object has a unique name,
+even for identical content: otherwise two merges could each delete what the other relies on.
 """
 
 from __future__ import annotations
@@ -20,9 +19,9 @@ from cw_snapshot.storage.repository import Repository
 from cw_snapshot.storage.trash import may_delete
 
 SMALL = 4 << 20
-"""Bytes of an index object that is better read together with others."""
+"""Size in bytes of an index object that is small enough to merge."""
 MOST_SMALL = 16
-"""So many small ones are left alone."""
+"""Up to this many small ones are left alone."""
 MOST_ENTRIES = 500_000
 """Chunks in one merged index object: 28 MB."""
 
@@ -34,9 +33,9 @@ class MergeResult:
 
 
 def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
-    """Write index objects anew where that pays; the packs in `gone` are left out.
+    """Rewrite index objects where it pays off; the packs in `gone` are left out.
 
-    :param gone: digests of packs that are not there any more and that nothing needs.
+    :param gone: digests of packs that no longer exist and that nothing needs.
     """
     small = sum(found.size < SMALL for found in repository.backend.list(layout.INDEXES))
     if (small <= MOST_SMALL and not gone) or not may_delete(repository.backend):
@@ -66,7 +65,7 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
 
 
 def _write(repository: Repository, digests: list[str], gone: Collection[str]) -> int:
-    """Write what these index objects hold, each pack once, into new ones; how many."""
+    """Rewrite these index objects into new ones, each pack once. Returns how many."""
     seen = set(gone)
     packs: list[IndexedPack] = []
     written = 0

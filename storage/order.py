@@ -1,9 +1,8 @@
 """In which order the snapshots of a job were taken. Pure.
 
-Clocks don't know: they are set back, and those of two machines differ. So each take writes down which
-snapshots of the job there were before it (`Commit.before`). Where neither of two has seen the other, because
-an older version took one of them or because they were copied from several repositories, the incarnation
-decides, then the time.
+Clocks are unreliable: they get set back, and they differ between machines. So each take records the job's
+existing snapshots (`Commit.before`). Two snapshots may not list each other, if an older version took one or
+they were copied from different repositories. Then the incarnation decides, and after it the time.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from itertools import accumulate, groupby, pairwise
 from cw_snapshot.storage.commit import Commit, SnapshotRef, snapshot_time
 
 _CLOCKS_DIFFER = timedelta(hours=1)
-"""At most, of machines that are well."""
+"""The largest clock skew between healthy machines."""
 _WORTH_A_WORD = timedelta(minutes=1)
 _Key = tuple[int, bool, datetime, str]
 
@@ -24,8 +23,8 @@ _Key = tuple[int, bool, datetime, str]
 def in_order(commits: Iterable[Commit], now: datetime) -> list[Commit]:
     """Snapshots by job, and of each job from the oldest to the newest.
 
-    :param now: by which a time in the future is known to be wrong. It counts as old: else it would be the
-        newest until that future comes, where nothing but time decides.
+    :param now: detects wrong times in the future. Such a snapshot counts as old. Otherwise, where only time
+        decides, it would stay the newest until that time arrives.
     """
     ordered: list[Commit] = []
     for _, own in groupby(sorted(commits, key=lambda commit: commit.job), key=lambda commit: commit.job):
@@ -49,7 +48,7 @@ def _one_job(commits: dict[str, Commit], now: datetime) -> Iterator[Commit]:
             heappush(ready, key(commit))
     left = dict(commits)
     while left:
-        # No honest take has seen one that has seen it: should there be such a ring, it is opened somewhere.
+        # Valid takes never form a cycle. If there is one, break it anywhere.
         *_, name = heappop(ready) if ready else min(map(key, left.values()))
         yield left.pop(name)
         for following in later[name]:
@@ -59,8 +58,8 @@ def _one_job(commits: dict[str, Commit], now: datetime) -> Iterator[Commit]:
 
 
 def stand_in(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
-    """What the others of its job tell of a snapshot whose commit can't be read: it is newer than those whose
-    takes wrote down what there was, and did not see it."""
+    """Infer the position of a snapshot with an unreadable commit from the job's other snapshots: it is newer
+    than those that recorded their predecessors and do not list it."""
     time = snapshot_time(damaged.snapshot)
     incarnation = max((commit.incarnation for commit in known if commit.created <= time), default=0)
     before = (other.snapshot for other in known if other.before and damaged.snapshot not in other.before)
@@ -69,8 +68,8 @@ def stand_in(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
 
 def rival(ordered: Sequence[Commit], now: datetime) -> Commit | None:
     """The snapshot of a job that may be newer than the last of `ordered`: its time is later, and the last
-    take has not seen it. An older version makes such ones of a job that was started anew on another machine,
-    with incarnation 0."""
+    take has not seen it. An older version creates these for a job restarted on another machine, with
+    incarnation 0."""
     if not ordered:
         return None
     last = ordered[-1]
@@ -83,7 +82,7 @@ def rival(ordered: Sequence[Commit], now: datetime) -> Commit | None:
 
 
 def timeline(ordered: Iterable[Commit]) -> list[Commit]:
-    """All snapshots in one row: those of a job in their order, jobs among each other by time."""
+    """All snapshots in one sequence: in order within a job, by time across jobs."""
     rows = []
     for _, own in groupby(ordered, key=lambda commit: commit.job):
         commits = list(own)
@@ -92,7 +91,7 @@ def timeline(ordered: Iterable[Commit]) -> list[Commit]:
 
 
 def clock_notes(ordered: Iterable[Commit], now: datetime) -> list[str]:
-    """What there is to say of clocks that disagree, a line for each snapshot."""
+    """Notes about clock disagreements, one line per snapshot."""
     commits = list(ordered)
     notes = []
     for before, commit in pairwise([None, *commits]):

@@ -62,11 +62,11 @@ Entries = NDArray[np.void]
 
 @dataclass(frozen=True)
 class Footer:
-    """What a pack tells of itself; the index has a copy."""
+    """A pack's description of itself; the index has a copy."""
 
     entries: Entries
     salt: bytes = b""
-    """Of an encrypted pack."""
+    """Empty unless the pack is encrypted."""
 
     def check(self, size: int, name: str, damaged: type[IntegrityError]) -> None:
         """Raise `damaged` unless the entries cover the frames of a pack of `size` bytes, without gap or
@@ -80,9 +80,9 @@ class Footer:
         if first + int(stored.sum()) != frames_end or not np.array_equal(offset, begins):
             raise damaged(name=name, what="its entries do not cover its frames")
         if (raw % PAGE_SIZE != 0).any() or (raw == 0).any() or (raw > MAX_CHUNK_SIZE).any():
-            raise damaged(name=name, what="an entry has a chunk size that can't be")
+            raise damaged(name=name, what="an entry has an invalid chunk size")
         if (stored > raw.astype(np.uint64) + overhead).any() or (stored <= overhead).any():
-            raise damaged(name=name, what="an entry has a stored size that can't be")
+            raise damaged(name=name, what="an entry has an invalid stored size")
 
 
 @dataclass(frozen=True)
@@ -111,8 +111,8 @@ class PackBuilder:
         self._max_entries = max_entries
         self._footer = bytearray()
         version = ENCRYPTED_VERSION if sealer.salt else VERSION
-        # The mark makes the name, which is a hash, one of its own: a prune may be about to delete a pack
-        # with the same chunks.
+        # The mark makes the name, which is a hash, unique: a prune may be about to delete a pack with the
+        # same chunks.
         _HEADER.pack_into(buffer, 0, _MAGIC, version, secrets.randbits(32))
         self._fill = HEADER_SIZE + len(sealer.salt)
         buffer[HEADER_SIZE : self._fill] = sealer.salt
@@ -131,11 +131,11 @@ class PackBuilder:
 
     @property
     def footer(self) -> Footer:
-        """What `read_footer` will give."""
+        """What `read_footer` will return."""
         return Footer(np.frombuffer(bytes(self._footer), dtype=ENTRY), self._sealer.salt)
 
     def reserve(self, frame: Frame) -> int:
-        """Make room for the next frame. `fill` has to bring its bytes to the offset returned."""
+        """Make room for the next frame. `fill` must write its bytes to the offset returned."""
         at = self._fill
         stored = len(frame.data) + self._sealer.overhead
         self._footer += _ENTRY.pack(frame.chunk, at, stored, frame.raw_size, frame.codec)
@@ -147,8 +147,8 @@ class PackBuilder:
         self._sealer.seal(frame.data, at, self._buffer[at : at + len(frame.data) + self._sealer.overhead])
 
     def seal(self) -> tuple[str, memoryview]:
-        """Write footer and trailer; the pack's digest, and all of it, a view of the buffer. Once, when all
-        frames are there.
+        """Write footer and trailer. Returns the pack's digest and a view of the whole pack. Call it once,
+        after all frames are filled.
 
         The digest covers all but the frames: the footer names each by the hash of its chunk, which is
         compared whenever one is read.
@@ -186,7 +186,7 @@ def read_footer(
 
 
 def _read_header(backend: Backend, name: str, sealer: Sealer) -> PackSealer:
-    """What opens the pack; raises unless its header is that of a pack of this repository."""
+    """The pack's sealer. Raises unless the header is valid for this repository."""
     magic, version, _ = _HEADER.unpack(backend.get_range(name, 0, HEADER_SIZE))
     if magic != _MAGIC:
         raise PackDamagedError(name=name, what="it does not begin like a pack")

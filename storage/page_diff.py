@@ -1,8 +1,8 @@
 """Comparing the pages of two snapshots of one repository by their chunks. Pure; no page is read.
 
-Two pages are known to be equal when they are at the same place of the same chunk. Whole chunks are
-compared: when one page of a chunk has changed, all its pages count as changed, on average 128 KiB for
-one of 4 KiB. So what is called equal is equal, and what is called changed is at most that much.
+Two pages are known to be equal when they are at the same place of the same chunk. Whole chunks are compared:
+when one page of a chunk has changed, all its pages count as changed, on average 128 KiB for one of 4 KiB. So
+pages reported as equal are equal, and the changed size is an upper bound.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ _ZEROS = -1
 
 @dataclass(frozen=True)
 class Spans:
-    """Pages and the chunks they are of; arrays of equal length, ascending, without overlap."""
+    """Pages and the chunks they belong to; arrays of equal length, ascending, without overlap."""
 
     start: Numbers
     end: Numbers
-    """Addresses in pages: in bytes the highest would be too large for their type."""
+    """Addresses in pages. In bytes, the highest would overflow the type."""
     chunk: Numbers
-    """The same for the same chunk in both snapshots."""
+    """A chunk has the same number in both snapshots."""
     base: Numbers
     """Address at which the chunk would begin; 0 for zeros, of which all pages are alike."""
 
@@ -41,11 +41,11 @@ class Spans:
 
 @dataclass(frozen=True)
 class PageDiff:
-    """What became of pages, by address. Bytes."""
+    """How pages changed, by address. Sizes are in bytes."""
 
     equal_bytes: int = 0
     changed_bytes: int = 0
-    """There in both, in chunks that are not the same."""
+    """Present in both, in different chunks."""
     new_bytes: int = 0
     gone_bytes: int = 0
 
@@ -59,7 +59,7 @@ class ChunkDiff:
 
     common_bytes: int
     first_bytes: int
-    """In the first alone."""
+    """Only in the first."""
     second_bytes: int
 
 
@@ -108,7 +108,7 @@ def merged(parts: list[Spans]) -> Spans:
 
 
 def compare_pages(first: Spans, second: Spans) -> PageDiff:
-    """What became of the pages of `first` in `second`."""
+    """How the pages of `first` changed in `second`."""
     a, b, start, end = _overlaps(first.start, first.end, second.start, second.end)
     same = (first.chunk[a] == second.chunk[b]) & (first.base[a] == second.base[b])
     both = int((end - start).sum()) * PAGE_SIZE
@@ -117,7 +117,7 @@ def compare_pages(first: Spans, second: Spans) -> PageDiff:
 
 
 def compare_chunks(first: list[Spans], second: list[Spans]) -> ChunkDiff:
-    """What both have stored. Of all streams, as :func:`spans` gives them."""
+    """Compare the chunks of two snapshots, given all their streams as :func:`spans` returns them."""
     before, after = _chunk_sizes(first), _chunk_sizes(second)
     common = sum(before[number] for number in before.keys() & after.keys())
     return ChunkDiff(common, sum(before.values()) - common, sum(after.values()) - common)

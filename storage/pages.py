@@ -24,10 +24,10 @@ Run = tuple[int, int]
 
 
 def page_buffer(nbytes: int) -> NDArray[np.uint8]:
-    """New memory that begins with a page.
+    """Allocate page-aligned memory.
 
-    Large arrays otherwise begin 16 bytes after one, and there the kernel's copies of whole pages take thrice
-    as long (measured on AMD EPYC, Zen 3).
+    Large arrays otherwise begin 16 bytes into a page, and there the kernel's copies of whole pages take three
+    times as long (measured on AMD EPYC, Zen 3).
     """
     room = np.empty(nbytes + PAGE_SIZE, np.uint8)
     begin = -room.ctypes.data % PAGE_SIZE

@@ -11,7 +11,7 @@ from cw_snapshot.storage.repository import Repository
 
 
 def list_pins(repository: Repository) -> set[SnapshotRef]:
-    """All that are pinned, also if they are gone."""
+    """All pinned snapshots, including deleted ones."""
     refs = set()
     for found in repository.backend.list(layout.PINS):
         _, job, *rest = found.name.split("/")
@@ -25,12 +25,12 @@ def is_pinned(repository: Repository, ref: SnapshotRef) -> bool:
 
 
 def pin(repository: Repository, ref: SnapshotRef) -> None:
-    """Pin a snapshot; no error if it is."""
+    """Pin a snapshot; no error if it is already pinned."""
     repository.backend.put(pin_name(ref), b"")
 
 
 def unpin(repository: Repository, ref: SnapshotRef) -> None:
-    """Take the pin away; no error if there is none."""
+    """Remove the pin; no error if there is none."""
     repository.backend.delete(pin_name(ref))
 
 

@@ -25,7 +25,7 @@ class Monitor:
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
-        """Guards everything shared; notified whenever anything that somebody may wait for changed."""
+        """Guards everything shared; notified whenever an awaited condition may have changed."""
         self.failure: BaseException | None = None
         self._reported = False
 
@@ -44,7 +44,7 @@ class Monitor:
         return self.failure is not None
 
     def check(self) -> None:
-        """Raise the failure if there is one: the first time itself, then as the cause of `StoppedError`."""
+        """Raise the failure, if any: the error itself the first time, then a `StoppedError` caused by it."""
         with self.changed:
             failure, was_reported = self.failure, self._reported
             self._reported = True
@@ -56,10 +56,9 @@ class Monitor:
 
     @contextmanager
     def reporting(self) -> Iterator[None]:
-        """Around what the operation's caller calls: an error inside fails the operation.
+        """Wraps the operation's public calls: an error inside fails the operation.
 
-        What comes out is the first failure if nobody raised it yet, else a `StoppedError` with it
-        as the cause.
+        Raises the first failure if nobody raised it yet, else a `StoppedError` with it as the cause.
         """
         try:
             yield
@@ -80,7 +79,7 @@ class Monitor:
 
 
 class Channel(Generic[T]):
-    """A queue from many threads to many. Not bounded: what goes through it is, by a `Pool`."""
+    """A multi-producer, multi-consumer queue. It is unbounded; a `Pool` limits its items."""
 
     def __init__(self, monitor: Monitor, items: Iterable[T] = ()) -> None:
         self._monitor = monitor
@@ -98,7 +97,7 @@ class Channel(Generic[T]):
         return not self._items
 
     def close(self) -> None:
-        """Nothing more comes: readers end when the queue is empty."""
+        """Accept no more items: readers finish when the queue is empty."""
         with self._monitor.changed:
             self._closed = True
             self._monitor.changed.notify_all()
@@ -145,7 +144,7 @@ class Pool(Generic[T]):
 
 
 class Crew(Generic[T]):
-    """Threads that work off a channel until it is closed or the operation fails."""
+    """Threads that consume a channel until it is closed or the operation fails."""
 
     def __init__(
         self,
@@ -157,7 +156,7 @@ class Crew(Generic[T]):
         threads: int,
         worker_init: Callable[[], None] | None = None,
     ) -> None:
-        """Start `threads` threads. Each calls `worker_init`, then `worker` for what works on its items."""
+        """Start `threads` threads. Each calls `worker_init`, then `worker` to get its item handler."""
         if threads < 1:  # nobody would do the work, and nobody would notice
             raise InternalError(what=f"{threads} threads can't do any work")
         self._monitor = monitor
@@ -171,7 +170,7 @@ class Crew(Generic[T]):
         for started, thread in enumerate(self._threads):
             try:
                 thread.start()
-            except BaseException as error:  # no more threads: end those that run
+            except BaseException as error:  # out of threads: stop the running ones
                 self._threads = self._threads[:started]
                 monitor.fail(error, reported=True)
                 raise
@@ -201,7 +200,7 @@ def run_crew(
     threads: int,
     worker_init: Callable[[], None] | None = None,
 ) -> None:
-    """Work off `items` by a crew; raise the first failure when all its threads have ended."""
+    """Process `items` with a crew. Raise the first failure once all its threads have exited."""
     channel = Channel(monitor, items)
     channel.close()
     crew = Crew(monitor, channel, worker, name=name, threads=threads, worker_init=worker_init)
@@ -224,7 +223,7 @@ def run_ahead(
     threads: int,
     worker_init: Callable[[], None] | None = None,
 ) -> None:
-    """Like `run_crew`, but `fetchers` more threads bring what the workers need next, in the order of the
+    """Like `run_crew`, but `fetchers` more threads prefetch what the workers need next, in the order of the
     items: waiting for the store and computing overlap.
 
     At most one result for each thread exists at any time.

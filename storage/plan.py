@@ -24,9 +24,9 @@ class ReadLimits:
     """How neighbours are read together. Bytes."""
 
     longest: int = 8 << 20
-    """Of one read, unless a single chunk is longer."""
+    """Longest read, unless a single chunk is longer."""
     gap: int = 256 << 10
-    """Read and thrown away rather than asked around."""
+    """A gap up to this size is read and discarded, which saves a request."""
 
 
 @dataclass(frozen=True)

@@ -1,15 +1,15 @@
 """Byte planes: the bytes of a chunk of numbers, sorted by their place in the number.
 
-Floating-point numbers of a tensor have alike exponents and random fractions. Byte by byte a
-compressor sees little of that; the plane of the highest bytes shrinks to less than half. The other
-planes are stored as they are, so most bytes of a tensor are only copied, in both directions.
+Floating-point numbers of a tensor have similar exponents and random fractions. Byte by byte a compressor sees
+little of that; the plane of the highest bytes shrinks to less than half. The other planes are stored as they
+are, so most bytes of a tensor are only copied, in both directions.
 
 A frame is, for words of 2 or 4 bytes:
 
     sizes    stored bytes of each plane, 4 bytes each, the plane of the lowest bytes first
     planes   one after the other: zstd if shorter than the plane, else raw
 
-storage_c/decode.c makes the chunk of it again.
+storage_c/decode.c turns it back into the chunk.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def join(lower: Planes, highest: Bytes, target: memoryview) -> memoryview:
     """A frame, written to the beginning of `target`.
 
     :param lower: all planes but that of the highest bytes.
-    :param highest: that one, compressed, and shorter by more than the sizes need.
+    :param highest: that plane, compressed, and shorter by more than the sizes need.
     """
     sizes = _SIZES[len(lower) + 1]
     sizes.pack_into(target, 0, *map(len, lower), len(highest))

@@ -1,13 +1,13 @@
-"""Freeing the space of what no snapshot needs, beside takes, restores and other prunes.
+"""Freeing unneeded data, concurrently with takes, restores and other prunes.
 
     look       the store's time, the trash, all commits and manifests, the index, all packs
-    rules      delete the commits of snapshots that the retention rules let go
+    rules      delete the commits of snapshots that the retention rules expire
     delete     what an earlier run condemned, whose grace is over, and which nothing needs
     condemn    what nothing needs now, in a new trash entry; a later run deletes it
     copy       what is needed of packs that are mostly garbage; they are condemned, too
     merge      index objects
 
-A store may be so full that it takes not one byte more: so what can be deleted is, before anything is written.
+A store may be too full to accept a single byte, so we delete what we can before writing anything.
 
 There are no locks: docs/internals/repository.md says why nothing is lost. May be killed at any
 instant and run again.
@@ -59,16 +59,16 @@ class PruneOptions:
     """The rules are for this job alone; None for all."""
     grace: timedelta = GRACE
     most_unused: float = 0.1
-    """The part of a pack that may be garbage without its being copied."""
+    """The share of garbage that a pack may hold before it is copied."""
     alone: bool = False
-    """Nobody else uses the repository: graces that were promised earlier need not be kept."""
+    """Nobody else uses the repository, so earlier grace periods need not be honoured."""
     dry_run: bool = False
-    """Only tell; nothing is written."""
+    """Only report; write nothing."""
     threads: int = 2
 
     @property
     def at_once(self) -> bool:
-        """Whether what is not needed is deleted without being condemned before."""
+        """Whether unneeded objects are deleted without being condemned first."""
         return self.alone and not self.grace
 
 
@@ -77,7 +77,7 @@ class PruneResult:
     """What was done, or with `dry_run` what would be."""
 
     verdicts: list[Verdict] = field(default_factory=list)
-    """Of the rules, if there were any."""
+    """The retention rules' verdicts, if there were rules."""
     removed: list[SnapshotRef] = field(default_factory=list)
     plan: PrunePlan = field(default_factory=PrunePlan)
     deleted: int = 0
@@ -86,16 +86,16 @@ class PruneResult:
     retained: int = 0
     """Objects that the store did not let us delete."""
     copied_bytes: int = 0
-    """Of new packs."""
+    """Size of the new packs."""
     condemned: int = 0
     """Packs."""
     condemned_bytes: int = 0
     interrupted: bool = False
     """Another prune has condemned what this one relied on: the next one deletes the rest."""
     full: StoreFullError | None = None
-    """Why not all could be condemned or copied. When something is freed, the next run does the rest."""
+    """Why condemning or copying was incomplete. Once space is freed, the next run does the rest."""
     problems: list[IntegrityError] = field(default_factory=list)
-    """What could not be copied. Its packs stay as long as a snapshot needs it."""
+    """Errors of chunks that could not be copied. Their packs stay as long as a snapshot needs them."""
 
 
 def prune(
@@ -107,7 +107,7 @@ def prune(
 ) -> PruneResult:
     """Apply the retention rules, if there are any, and free space.
 
-    :param told: called with what is done next, for a person.
+    :param told: called with a human-readable description of the next step.
     :raises PruneRefusedError: something that snapshots need is damaged or missing; nothing was deleted.
     :raises NoRoomToCondemnError: the store is full, and stays so.
     :raises UsageError: the grace is shorter than writers rely on.
@@ -136,7 +136,7 @@ class _Prune:
         self._result = PruneResult()
         self._lock = threading.Lock()
         self._looked = 0.0
-        """When the trash was last looked at, by `boot_clock`."""
+        """When the trash was last read, by `boot_clock`."""
 
     def run(self) -> PruneResult:
         result, options = self._result, self._options
@@ -153,7 +153,7 @@ class _Prune:
             result.copied_bytes = sum(pack.needed for pack in plan.copy)
             return result
         if self._delete_snapshots():
-            # Some stay after all, and so does what they need: the next run looks again.
+            # Some snapshots remain after all, and so does their data: the next run checks again.
             view.needed |= view.leaving
             view.manifests |= view.leaving_manifests
             result.plan = plan = plan_prune(self._facts(view), self._limits())
@@ -163,12 +163,12 @@ class _Prune:
         self._tidy(view)
         try:
             self._condemn(plan.condemn, [] if options.at_once else self._stray_manifests(view))
-            # What they named is condemned anew.
+            # What they named is condemned again.
             self._drop(entry.name for entry in view.entries if entry.damage)
             self._copy(view, plan)
             if options.at_once and result.condemned:
                 gone |= self._free_copied()
-            with suppress(StoreFullError):  # many small ones do as well
+            with suppress(StoreFullError):  # unmerged indexes work too
                 merge_indexes(self._repository, gone | _lost(view))
         except StoreFullError as error:
             result.full = error
@@ -233,7 +233,7 @@ class _Prune:
         return now >= entry.condemned + max(grace, entry.grace)
 
     def _standing(self, view: View) -> dict[str, Standing]:
-        """Of the packs that are condemned. Those of an entry that can't be read are condemned anew."""
+        """The standing of condemned packs. Those of an unreadable entry are condemned again."""
         standing: dict[str, Standing] = {}
         for entry in sorted(view.entries, key=lambda entry: self._is_due(entry, view.now)):
             kind = Standing.DUE if self._is_due(entry, view.now) else Standing.CONDEMNED
@@ -243,7 +243,7 @@ class _Prune:
     # --- deleting ---------------------------------------------------------------------------
 
     def _delete_snapshots(self) -> bool:
-        """Delete what the rules let go; whether any of them is still there."""
+        """Delete the snapshots that the rules expire. Returns whether any remains."""
         going = [verdict.ref for verdict in self._result.verdicts if not verdict.stays]
         for ref in going:
             if not pins.is_pinned(self._repository, ref) and self._delete(ref.name):  # pinned a moment ago
@@ -251,7 +251,7 @@ class _Prune:
         return len(self._result.removed) < len(going)
 
     def _delete_due(self, view: View, plan: PrunePlan) -> set[str]:
-        """Delete packs and manifests whose time has come, then the entries of which nothing is left.
+        """Delete packs and manifests that are due, then the emptied entries.
 
         Returns the digests of the packs that are gone.
         """
@@ -282,7 +282,7 @@ class _Prune:
         return gone
 
     def _free_copied(self) -> set[str]:
-        """Delete what was copied a moment ago, if a second look finds the copies; returns the digests."""
+        """Delete what was copied a moment ago, if a second check finds the copies; returns the digests."""
         view = self._look(RetentionPolicy())
         plan = plan_prune(self._facts(view), self._limits())
         gone = self._delete_due(view, plan)
@@ -291,10 +291,10 @@ class _Prune:
         return gone
 
     def _still_held(self, view: View, holders: Set[str]) -> bool:
-        """Whether what we delete is unneeded still: the packs that hold other copies are not condemned.
+        """Whether what we delete is still unneeded: the packs that hold other copies are not condemned.
 
-        Only another prune can have done that, and what it condemned stays for the shortest grace: so it
-        is enough to look from time to time.
+        Only another prune can have done that, and what it condemned stays for the shortest grace: so it is
+        enough to check from time to time.
         """
         with self._lock:
             if not self._result.interrupted and trash.boot_clock() - self._looked > trash.trusted_seconds():
@@ -308,7 +308,7 @@ class _Prune:
         """Whether the object is gone."""
         try:
             self._backend.delete(name)
-        except StoreNotPermittedError:  # an object lock, or keys that may only add
+        except StoreNotPermittedError:  # an object lock, or append-only keys
             with self._lock:
                 self._result.retained += 1
             return False
@@ -317,8 +317,7 @@ class _Prune:
     # --- condemning -------------------------------------------------------------------------
 
     def _copy(self, view: View, plan: PrunePlan) -> None:
-        """Copy what is needed, and condemn where it was, some packs at a time: if we are killed, little was
-        in vain."""
+        """Copy the needed chunks and condemn their old packs. Works in batches, so a kill wastes little."""
         for at in range(0, len(plan.copy), _COPIED_AT_ONCE):
             part = plan.copy[at : at + _COPIED_AT_ONCE]
             self._told(f"copying what is needed out of {len(plan.copy) - at} packs")
@@ -348,7 +347,7 @@ class _Prune:
         return [digest for digest in digests if digest is not None and digest not in known]
 
     def _tidy(self, view: View) -> None:
-        """Delete what is part of nothing."""
+        """Delete orphaned objects."""
         strays = [probe.name for probe in self._old(view, layout.PROBES)]
         noted = [(ref, pins.pin_name(ref)) for ref in pins.list_pins(self._repository)]
         noted += [(ref, layout.mark_name(ref.job, ref.snapshot)) for ref in bad_snapshots(self._repository)]

@@ -1,9 +1,9 @@
 """What a prune does with each pack. Pure.
 
-A pack that no snapshot needs is condemned; one of which little is needed is copied, then condemned.
-What was condemned is never taken back, because another prune may be about to delete it: if a snapshot
-needs chunks of it that no sound pack has, they are copied, too. It is deleted by a later run, when its
-grace is over and nothing is needed of it. Where nobody else uses the repository it need not be condemned.
+A pack that no snapshot needs is condemned. A mostly unneeded pack is copied, then condemned. Condemning is
+final, because another prune may be about to delete the pack. If a snapshot needs chunks of it that no sound
+pack has, they are copied too. A later run deletes the pack once its grace is over and none of it is needed.
+If nobody else uses the repository, condemning can be skipped.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Standing(Enum):
 
 @dataclass(frozen=True)
 class PackFacts:
-    """One pack that is there."""
+    """One existing pack."""
 
     digest: str
     size: int
@@ -45,12 +45,12 @@ class PruneLimits:
     grace: float
     """Seconds between condemning and deleting. A take that lasts longer may lose its snapshot."""
     settled: float
-    """Seconds after which the take that has written an indexed pack has made its commit, most likely. If
-    not, a copy is made in vain; nothing is lost."""
+    """Seconds after which the take that wrote an indexed pack has most likely committed. If not, a copy is
+    wasted, but nothing is lost."""
     most_unused: float
-    """The part of a pack, 0 to 1, that may be unneeded without its being copied."""
+    """The share of a pack, 0 to 1, that may be unneeded before it is copied."""
     at_once: bool = False
-    """Nobody else uses the repository, and nobody wants to wait: what is not needed is deleted."""
+    """Delete unneeded packs immediately: nobody else uses the repository, and no grace is wanted."""
 
 
 @dataclass
@@ -60,11 +60,11 @@ class PrunePlan:
     delete: list[PackFacts] = field(default_factory=list)
     condemn: list[PackFacts] = field(default_factory=list)
     copy: list[PackFacts] = field(default_factory=list)
-    """What is needed of them is copied. Those that are sound are condemned then."""
+    """Their needed chunks are copied. The sound ones are then condemned."""
     waiting: list[PackFacts] = field(default_factory=list)
     """Condemned before, and their grace is not over."""
     fresh_bytes: int = 0
-    """Of chunks that no snapshot needs, in packs so new that a take may still rely on them."""
+    """Size of chunks that no snapshot needs, in packs so new that a take may still rely on them."""
 
 
 def plan_prune(packs: Iterable[PackFacts], limits: PruneLimits) -> PrunePlan:

@@ -1,4 +1,4 @@
-"""What a prune knows of a repository: what is there, and what of it snapshots need."""
+"""A prune's view of a repository: what exists, and which parts snapshots need."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ class View:
     """The repository as it was at one instant, or a little later."""
 
     looked: float
-    """When looking began, by `trash.boot_clock`."""
+    """When the scan began, by `trash.boot_clock`."""
     now: float
     """The same by the store's clock."""
     entries: list[TrashEntry]
     verdicts: list[Verdict]
-    """Of the retention rules, if there are any."""
+    """The retention rules' verdicts, if there are rules."""
     packs: dict[str, StoredObject]
     """By digest."""
     index: ChunkIndex
     needed: Flags
-    """Rows of the index that snapshots need, those left out that the rules let go."""
+    """Index rows that the kept snapshots need."""
     leaving: Flags
-    """Rows that these need."""
+    """Index rows that the expired snapshots need."""
     manifests: set[str]
-    """Digests that commits name, those left out that the rules let go."""
+    """Digests that the kept commits name."""
     leaving_manifests: set[str]
-    """Digests that these name."""
+    """Digests that the expired commits name."""
 
 
 def look_around(
@@ -55,12 +55,12 @@ def look_around(
 ) -> View:
     """Read trash, commits, manifests and indexes, and list the packs.
 
-    In this order: what is due at `now` was condemned so long before that every take that relied on it has
-    its commit, and the commits are listed after `now`.
+    The order matters. Anything due at `now` was condemned so long ago that every take that relied on it has
+    committed, and the commits are listed after `now`.
 
     :param job: whose snapshots the rules are for; None for all.
-    :param clock: tells the store's time.
-    :raises PruneRefusedError: something that a snapshot needs, and that is to stay, can't be read.
+    :param clock: returns the store's time.
+    :raises PruneRefusedError: something that a kept snapshot needs can't be read.
     """
     looked = trash.boot_clock()
     now = clock()

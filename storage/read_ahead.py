@@ -1,10 +1,10 @@
-"""Reading a tree in the order of its addresses, a step ahead of whoever takes the pages.
+"""Reading a tree in address order, one step ahead of the consumer.
 
-`TreeReader.pour` delivers pages in the order of the packs, to sinks that take them in any order.
-Who stores them again needs them stream by stream, each from its first address to its last. The
-data extents of all streams, one stream after the other, are cut into steps. The chunks of a step are
-read together, in the order of the packs, while the step before is taken: streams that were stored
-one after another are read in large pieces, and small files many at a time.
+`TreeReader.pour` delivers pages in the order of the packs, to sinks that take them in any order. A consumer
+that stores them again needs them stream by stream, each from its first address to its last. The data extents
+of all streams, one stream after the other, are cut into steps. The chunks of a step are read together, in the
+order of the packs, while the previous step is consumed: streams that were stored one after another are read
+in large pieces, and small files many at a time.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ class AheadLimits:
     """Memory for reading ahead, bytes of decompressed chunks."""
 
     step: int = 32 << 20
-    """Read at once. Two steps are held: one that is taken, one that is read."""
+    """Read at once. Two steps are held: one being consumed, one being read."""
     kept: int = 0
-    """Held on because they occur again. What does not fit is read again."""
+    """Cache for chunks that recur. Those that do not fit are read again."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class Step:
     stay: Sequence[int]
     """Those of them that later steps use too."""
     drop: Sequence[int]
-    """Numbers of the chunks that nobody holds after this step."""
+    """Numbers of the chunks to release after this step."""
 
 
 def plan_steps(uses: NDArray[np.int64], sizes: NDArray[np.int64], limits: AheadLimits) -> list[Step]:
@@ -58,7 +58,7 @@ def plan_steps(uses: NDArray[np.int64], sizes: NDArray[np.int64], limits: AheadL
     :param sizes: bytes of each chunk, by number.
     """
     last = np.zeros(len(sizes), dtype=np.int64)
-    last[uses] = np.arange(len(uses))  # of a number that comes again, the last one stays
+    last[uses] = np.arange(len(uses))  # for a repeated number, the last one wins
     order, bytes_of, last_use = uses.tolist(), sizes.tolist(), last.tolist()
     steps: list[Step] = []
     kept: set[int] = set()
@@ -102,7 +102,7 @@ class ReadAhead:
         worker_init: Callable[[], None] | None = None,
         limits: AheadLimits | None = None,
     ) -> None:
-        """Look where all chunks are, and start reading.
+        """Locate all chunks and start reading.
 
         :param threads: threads that read and decompress.
         :param worker_init: called first in each thread.
@@ -156,7 +156,7 @@ class ReadAhead:
                 del held[chunk]
 
     def _begin(self, step: Step) -> list[Future[dict[int, Bytes]]]:
-        """Have the chunks of a step read."""
+        """Start reading the chunks of a step."""
         table = select_rows(self._table, np.sort(self._rows[np.array(step.fetch, dtype=np.int64)]))
         return [self._pool.submit(self._read, table, read) for read in plan_reads(table, ReadLimits())]
 
@@ -167,16 +167,16 @@ class ReadAhead:
 
 
 class _StreamPages:
-    """One stream as a `PageSource`. It is read in order, so addresses need not be looked at."""
+    """One stream as a `PageSource`. It is read in order, so addresses can be ignored."""
 
     def __init__(self, extents: Extents, chunks: Iterator[Bytes]) -> None:
         self._extents = extents
         self._chunks = chunks
         self._pieces = iter(zip(extents["pages"].tolist(), extents["chunk"].tolist(), strict=True))
         self._data: memoryview | None = None
-        """Of the present extent; None for zeros."""
+        """The current extent's data; None for zeros."""
         self._at = self._end = 0
-        """Bytes of it that were given away, and all of them."""
+        """Its bytes delivered so far, and its length."""
 
     def runs(self) -> list[Run]:
         start = self._extents["start"].astype(np.uint64)
@@ -201,5 +201,5 @@ class _StreamPages:
             done += count
 
     def finish(self) -> None:
-        """Every chunk was compared with its id before it came."""
+        """Nothing to check: every chunk was already verified against its id."""
         self._data = None

@@ -49,16 +49,16 @@ from cw_snapshot.storage.plan import (
 from cw_snapshot.storage.repository import Repository
 
 MAX_FILE_SIZE = 256 << 20
-"""Bytes of a file that `read_file` gives in one piece."""
+"""Largest file that `read_file` returns, in bytes."""
 
 _ZERO_BATCH = 256
 _LEAST_FETCHERS = 4
-"""Threads that ask the store: one request alone does not use a network."""
+"""Threads that fetch from the store: a single request does not saturate a network."""
 
 _Task = Read | list[ZeroRun]
 
 Progress = Callable[[int, int], None]
-"""Called with the bytes done and the bytes in all."""
+"""Called with the bytes done and the total."""
 
 
 def load_manifest(repository: Repository, ref: ManifestRef) -> Manifest:
@@ -130,7 +130,7 @@ class TreeReader:
         return {name: sink.value() for name, sink in sinks.items()}
 
     def check(self) -> None:
-        """Find out, reading no pages, whether every chunk of every stream is in a pack that is there.
+        """Check, without reading pages, that every chunk of every stream is in an existing pack.
 
         :raises IntegrityError: the first thing that is missing.
         """
@@ -155,9 +155,9 @@ class TreeReader:
     ) -> None:
         """Deliver all pages of the streams named in `sinks`.
 
-        Whatever is wrong with index, sizes and packs' presence is found before the first page is
-        delivered; a damaged chunk only when it is read, and it is never delivered. The first error
-        stops all threads and is raised.
+        Index errors, wrong sizes and missing packs are found before the first page is delivered. A damaged
+        chunk is found only when it is read, and it is never delivered. The first error stops all threads and
+        is raised.
 
         :param threads: threads that decompress and write. Each holds one read (`limits.longest` bytes)
             and its chunks, decompressed. As many more, at least 4, read ahead; each holds one read.
@@ -246,7 +246,7 @@ class TreeReader:
 
 
 def plan_writes(chunks: Chunks, deliveries: Deliveries) -> dict[int, list[Piece]]:
-    """What each sink, by number, gets of `chunks`. What lies together both there and here is one piece."""
+    """The pieces of `chunks` for each sink, by number. Data contiguous on both sides is one piece."""
     if not chunks.places:
         return {}
     first, last = chunks.places[0][0], chunks.places[-1][0]

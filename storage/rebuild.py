@@ -29,7 +29,7 @@ def rebuild_index(repository: Repository) -> RebuildResult:
     Sound index objects stay. May be interrupted and repeated, and may run beside a take: at worst
     a pack is indexed twice.
 
-    :raises UnsupportedFormatError: a newer version has written one. It can't be made anew by this one.
+    :raises UnsupportedFormatError: a newer version has written one, which this version can't rebuild.
     """
     indexed: dict[str, int] = {}
     damaged = []

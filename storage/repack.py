@@ -27,8 +27,7 @@ class Repacked:
     """What was copied."""
 
     packs: frozenset[str]
-    """Digests of the packs of which everything needed that is whole has another copy now, durable and
-    indexed."""
+    """Digests of the packs whose needed, intact chunks all have a new durable, indexed copy."""
     stored_bytes: int
     """Bytes of the new packs."""
     problems: tuple[IntegrityError, ...]

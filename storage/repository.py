@@ -54,7 +54,7 @@ from cw_snapshot.storage.urls import open_backend
 _MAX_CONFIG_SIZE = 1 << 20
 _ID_TRIES = 8
 MOST_BEFORE = 256
-"""Snapshots that a commit names as those before it."""
+"""Most predecessors that a commit lists."""
 _LATEST = "latest:"
 
 
@@ -67,9 +67,9 @@ class Repository:
         self.opened_by = opened_by
         """Id of the key that opened it, if it is encrypted and one did."""
         self.sealer = Sealer(config.repository_id, config.master)
-        """Through which everything that is stored goes."""
+        """Everything stored passes through it."""
         self.warn: OnDamage = lambda _: None
-        """Is told of damage that keeps nobody from going on."""
+        """Called for non-fatal damage."""
 
     @classmethod
     def init(
@@ -83,7 +83,7 @@ class Repository:
         """Create a repository in an empty store, with a new random id and key.
 
         :param keys: each opens the repository, which is encrypted; without any it is not.
-        :param effort: that a passphrase costs.
+        :param effort: the cost of hashing a passphrase.
         :raises RepositoryExistsError: there is one, or there are packs of one without a config.
         """
         if backend.head(layout.CONFIG) is not None:
@@ -110,18 +110,18 @@ class Repository:
     def open(cls, where: str | Path | Backend, keys: Sequence[Secret] = ()) -> Repository:
         """Open the repository at a URL or in a backend.
 
-        :param keys: of which one must open it if it is encrypted.
+        :param keys: one of them must open it if it is encrypted.
         :raises RepositoryNotFoundError: there is none.
         :raises KeyNeededError, WrongKeyError: it is encrypted, and `keys` don't open it.
-        :raises NotEncryptedError: it is not, although keys were given. Whoever can write to the store could
-            have replaced it, to be sent the next snapshots in the clear.
+        :raises NotEncryptedError: it is not, although keys were given. Anyone who can write to the store
+            could have replaced it, to receive the next snapshots in the clear.
         :raises UnsupportedFormatError: a newer version made it.
         :raises ConfigDamagedError: its config can't be trusted.
         """
         backend = where if isinstance(where, Backend) else open_backend(where)
         if backend.head(layout.CONFIG) is None:
             with suppress(ObjectMissingError):
-                backend.get_range(layout.CONFIG)  # tells when not even the bucket is there
+                backend.get_range(layout.CONFIG)  # reports a missing bucket
             raise RepositoryNotFoundError(store=backend.location)
         data = layout.read_whole(backend, layout.CONFIG, limit=_MAX_CONFIG_SIZE, damaged=ConfigDamagedError)
         opened = Opened(b"", None)
@@ -149,9 +149,9 @@ class Repository:
         summary: Mapping[str, Any] | None = None,
         now: datetime | None = None,
     ) -> Commit:
-        """Create the commit object: after this returned, the snapshot exists.
+        """Create the commit object: once this returns, the snapshot exists.
 
-        Call it last, when every manifest, index and pack that it stands for is durable.
+        Call it last, when every manifest, index and pack that it depends on is durable.
 
         :raises BadIdentityError: `job`, `name` or a node's name can't be used.
         """
@@ -177,7 +177,7 @@ class Repository:
         raise InternalError(what="no free snapshot id was found")
 
     def add_commit(self, commit: Commit) -> bool:
-        """Create the commit object of a snapshot that has its id already, as one of another repository.
+        """Create the commit object of a snapshot that already has an id, such as one from another repository.
 
         Like `commit`, call it last. False if there is a snapshot of that job and id.
         """
@@ -223,13 +223,13 @@ class Repository:
         return decode_commit(data, ref, self.sealer)
 
     def read_commits(self, refs: Iterable[SnapshotRef]) -> tuple[list[Commit], list[IntegrityError]]:
-        """The commits of `refs` that are still there, in their order, and what is wrong with damaged ones."""
+        """The commits of `refs` that still exist, in order, and the errors of damaged ones."""
         found = self._read_each(refs)
         commits = [commit for commit in found if isinstance(commit, Commit)]
         return commits, [error for error in found if isinstance(error, IntegrityError)]
 
     def _read_each(self, refs: Iterable[SnapshotRef]) -> list[Commit | IntegrityError | None]:
-        """The commit of each, what is wrong with it, or None where it is gone."""
+        """For each: its commit, its error, or None if it is gone."""
 
         def read(ref: SnapshotRef) -> Commit | IntegrityError | None:
             try:
@@ -243,10 +243,10 @@ class Repository:
             return list(pool.map(read, refs))
 
     def find(self, token: str) -> SnapshotRef:
-        """The one snapshot that `token` names: an id, a name, `latest:JOB`, or the beginning of an id.
+        """The one snapshot that `token` names: an id, a name, `latest:JOB`, or an id prefix.
 
-        A whole id or name wins over the beginning of another id. The latest is the newest that is not
-        marked as bad; where all are, the newest.
+        A whole id or name wins over a prefix of another id. The latest is the newest that is not marked as
+        bad; if all are, the newest.
 
         :raises SnapshotNotFoundError: it names none.
         :raises SnapshotAmbiguousError: it names several; they are in the evidence.
@@ -330,11 +330,11 @@ class Repository:
     ) -> ChunkIndex:
         """All index objects in one, compared with the packs that are really there.
 
-        A pack that is gone or has another size than it should counts as lost, one that a prune will
-        delete as condemned: a take stores their chunks again instead of relying on them.
+        A pack that is gone or has the wrong size counts as lost, one that a prune will delete as condemned: a
+        take stores their chunks again instead of relying on them.
 
-        What a damaged index object held is read from the packs, and can be restored, but no take relies on
-        it. `repo verify` tells of it, and a prune waits until it is mended.
+        The content of a damaged index object is read from the packs, and can be restored, but no take relies
+        on it. `repo verify` reports it, and a prune waits until it is repaired.
 
         :param on_damage: called with each index object's error, instead of `warn`.
         :param trash: the entries that condemn; None for all there are.
@@ -344,7 +344,7 @@ class Repository:
         return load_index(self, on_damage, trash)
 
     def explain_lost(self, digest: str, size: int) -> IntegrityError:
-        """What is wrong with a pack that an index calls lost: it is gone, or has another size."""
+        """The error for a lost pack: it is missing or has the wrong size."""
         name = layout.pack_name(digest)
         found = self.backend.head(name)
         if found is None:
@@ -353,9 +353,9 @@ class Repository:
 
 
 def _honours_conditions(backend: Backend) -> bool:
-    """Try whether put_if_absent refuses the second time; some servers don't know what it asks for."""
+    """Test whether a second put_if_absent fails; some servers ignore the condition."""
     name = f"{layout.PROBES}{secrets.token_hex(8)}"
     honoured = backend.put_if_absent(name, b"1") and not backend.put_if_absent(name, b"2")
-    with suppress(StoreNotPermittedError):  # keys that may only add: a prune with others tidies up
+    with suppress(StoreNotPermittedError):  # append-only keys: a prune with other keys cleans up
         backend.delete(name)
     return honoured

@@ -1,4 +1,4 @@
-"""Which snapshots stay: restic's rules, for each job by itself. Pure.
+"""Which snapshots to keep: restic's rules, applied per job. Pure.
 
 A rule such as `daily=7` keeps the newest snapshot of each of the last seven days that have one; while there
 are fewer such days, also the oldest snapshot of all, so that a job's history is as long as it can be. A
@@ -25,10 +25,9 @@ class Candidate:
     """Aware."""
     pinned: bool = False
     good: bool = True
-    """Whether it can be restored. One that can't takes no place in any rule, and goes as soon as there is
-    a newer one that can."""
+    """Whether it can be restored. A bad one counts for no rule, and expires once a newer good one exists."""
     rival: bool = False
-    """It may be the newest: its time says so, and nothing says that it is not."""
+    """It may be the newest: its time suggests so, and nothing contradicts that."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +41,7 @@ class RetentionPolicy:
     monthly: int = 0
     yearly: int = 0
     within: timedelta | None = None
-    """Everything that is at most so much older than the newest snapshot of the job."""
+    """Keep everything within this time of the job's newest snapshot."""
     zone: tzinfo = UTC
     """Where hours, days, weeks (from Monday), months and years begin."""
 
@@ -54,7 +53,7 @@ class RetentionPolicy:
 
 @dataclass(frozen=True)
 class Verdict:
-    """What becomes of one snapshot."""
+    """The decision for one snapshot."""
 
     ref: SnapshotRef
     reasons: tuple[str, ...]
@@ -104,7 +103,7 @@ def _judge_job(snapshots: list[Candidate], policy: RetentionPolicy, now: datetim
         if period and good and len(seen) < count and name not in reasons[good[-1].ref]:
             reasons[good[-1].ref].append(f"oldest {name}")
     if policy.within is not None and good:
-        newest = min(good[0].created, now)  # one from the future makes no other old
+        newest = min(good[0].created, now)  # a future time must not age the others
         for found in good:
             if newest - found.created <= policy.within:
                 reasons[found.ref].append("within")
@@ -112,7 +111,7 @@ def _judge_job(snapshots: list[Candidate], policy: RetentionPolicy, now: datetim
 
 
 Period = Callable[[datetime], Hashable] | None
-"""The period in which a local time lies: of several snapshots in one the newest is enough. None: of any."""
+"""Maps a local time to its period. Only the newest snapshot per period is needed. None: each one counts."""
 
 
 def _counting_rules(policy: RetentionPolicy) -> tuple[tuple[str, int, Period], ...]:

@@ -1,12 +1,12 @@
 """A repository in a bucket of an S3 server, by boto3.
 
-Objects are whole: one request stores one, so nothing half-written can ever be seen, and no parts of
-uploads are left behind. `put_if_absent` is a PUT with `If-None-Match: *`; servers that ignore the header
-are found out by the repository (`capabilities.conditional_writes`).
+Objects are whole: one request stores one, so nothing half-written can ever be seen, and no parts of uploads
+are left behind. `put_if_absent` is a PUT with `If-None-Match: *`; the repository detects servers that ignore
+the header (`capabilities.conditional_writes`).
 
-Every verb is tried again, with growing random waits, while the store can't be reached or is overloaded:
-for the patience of the address, or a short time until it has answered at all, because then the address
-is more likely wrong than the store down.
+Every verb retries with randomized backoff while the store is unreachable or overloaded, for up to the
+address's `patience`. A store that has never answered gets only a short time: a wrong address is then more
+likely than an outage.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ _FIRST = timedelta(seconds=10)
 _SHORTEST_WAIT, _LONGEST_WAIT = 0.2, 5.0
 """Seconds between two tries: a store that comes back is noticed after the longest one."""
 _SLICE = timedelta(seconds=0.1)
-"""Of a wait: so much later an operation that ends is noticed."""
+"""How often a wait checks whether the operation has ended."""
 _AUTO_CHECKSUMS = ("crc32", "off", "md5")
 """What `checksum=auto` tries. Older servers know only MD5, which is slow, and demand it with object lock."""
 
@@ -65,15 +65,15 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class _Found:
-    """What was found out about the store, for all views of it."""
+    """What we have learned about the store, shared by all its views."""
 
     uploader: S3Client
     checksum: str
-    """What uploads carry."""
+    """The checksum that uploads carry."""
     answers: bool = False
-    """It has said something."""
+    """It has responded at least once."""
     writable: bool = False
-    """It has kept what was put."""
+    """A write has succeeded."""
     versioned: bool | None = None
     """Whether a delete has left a delete marker; None before the first delete."""
     lock: threading.Lock = field(default_factory=threading.Lock)
@@ -83,7 +83,7 @@ class S3Backend(Backend):
     """See the module, and :class:`Backend` for the contract."""
 
     def __init__(self, address: S3Address) -> None:
-        """A client; nothing is asked yet.
+        """Create a client without sending a request.
 
         :raises StoreKeysError: the profile that the environment names does not exist.
         """
@@ -99,7 +99,7 @@ class S3Backend(Backend):
 
     @property
     def client(self) -> S3Client:
-        """boto3's, for what the verbs don't offer."""
+        """The boto3 client, for anything the verbs don't offer."""
         return self._clients.general
 
     def abandoned_when(self, stopped: Callable[[], bool]) -> S3Backend:
@@ -126,9 +126,9 @@ class S3Backend(Backend):
                 self._put(name, data, IfNoneMatch="*")
             except StoreError as error:
                 code = code_of(error.__cause__)
-                if code in UNSUPPORTED:  # it does not know the header: the repository finds that out
+                if code in UNSUPPORTED:  # unsupported header: the repository detects that
                     self._put(name, data)
-                elif code in EXISTS:  # an earlier try may have created it without telling
+                elif code in EXISTS:  # an earlier try may have succeeded unnoticed
                     return tries > 1 and self._get(name, 0, None) == data
                 else:
                     raise
@@ -173,7 +173,7 @@ class S3Backend(Backend):
         except StoreError as error:
             if code_of(error.__cause__) in ABSENT:
                 return None
-            if not isinstance(error, StoreUnreachableError):  # a HEAD is not told why, a GET is
+            if not isinstance(error, StoreUnreachableError):  # only a GET returns the reason
                 self._persist(lambda: self._get(name, 0, 1))
             raise
 
@@ -183,7 +183,7 @@ class S3Backend(Backend):
         self._found.versioned = self._found.versioned or bool(answer.get("DeleteMarker"))
 
     def keeps_deleted(self) -> bool:
-        """Answers to deletes tell. Before the first one the bucket is asked, which not all keys may do."""
+        """Delete responses show this. Until the first one, query the bucket, which not all keys may do."""
         if self._found.versioned is not None:
             return self._found.versioned
         try:
@@ -199,7 +199,8 @@ class S3Backend(Backend):
     # --- what they have in common -----------------------------------------------------------
 
     def _prove(self) -> bool:
-        """Before the first object is stored, find a checksum that the store accepts; whether this call did.
+        """Before the first object is stored, find a checksum that the store accepts. Returns whether this
+        call did.
 
         Some servers refuse the newer ones (https://github.com/boto/boto3/issues/4409), and buckets with a
         default retention refuse uploads without any.
@@ -229,7 +230,7 @@ class S3Backend(Backend):
         name, data = f"{PROBES}{secrets.token_hex(8)}", secrets.token_bytes(4096)
         self._persist(lambda: self._put(name, data))
         kept = self._persist(lambda: self._get(name, 0, None))
-        with suppress(StoreNotPermittedError):  # keys that may only add
+        with suppress(StoreNotPermittedError):  # append-only keys
             self.delete(name)
         if kept != data:
             what = "it does not give back the bytes that were stored"
@@ -259,14 +260,14 @@ class S3Backend(Backend):
         return found
 
     def _page(self, begin: str, more: dict[str, str]) -> Any:
-        """One page of a listing. One that broke off is no empty one: what is not listed may be deleted."""
+        """One page of a listing. A truncated page must not pass as empty: unlisted data may get deleted."""
         page = self._ask("list", begin, self.client.list_objects_v2, Prefix=begin, **more)
         if "IsTruncated" not in page:
             raise self._broke_off(begin)
         return page
 
     def _size(self, answer: Any, name: str) -> int:
-        """The size that an answer tells; an answer without one broke off before the client could notice."""
+        """The size in a response. A response without one was truncated, unnoticed by the client."""
         if "ContentLength" not in answer:
             raise self._broke_off(name)
         return int(answer["ContentLength"])
@@ -283,7 +284,7 @@ class S3Backend(Backend):
 
     @contextmanager
     def _explained(self, asked: str) -> Iterator[None]:
-        """The client's errors become ours; theirs is the cause."""
+        """Translate the client's errors into ours, keeping the original as the cause."""
         try:
             yield
         except CLIENT_ERRORS as error:
@@ -296,7 +297,7 @@ class S3Backend(Backend):
             ) from error
 
     def _persist(self, once: Callable[[], T]) -> T:
-        """Try until the store answers, or patience ends."""
+        """Retry until the store answers or `patience` runs out."""
         begun, tries = time.monotonic(), 0
 
         def tried() -> T:

@@ -1,6 +1,6 @@
 """Addresses of repositories in S3: `s3://bucket/prefix?endpoint=…`. Pure.
 
-What can be said after the question mark, each at most once:
+Query options, each allowed once:
 
 `endpoint`      URL of the server; without it that of `AWS_ENDPOINT_URL_S3`, `AWS_ENDPOINT_URL` or the profile
 `region`        without it that of the usual chain, or `us-east-1`
@@ -57,9 +57,9 @@ class S3Address:
 
 
 def parse_s3(url: str) -> S3Address:
-    """An address from its text.
+    """Parse an address.
 
-    :raises UnsupportedUrlError: it is not one. What might be a secret is not repeated.
+    :raises UnsupportedUrlError: it is invalid. The message omits possible secrets.
     """
     try:
         return _parse(url)
@@ -73,9 +73,9 @@ def parse_s3(url: str) -> S3Address:
 def _parse(url: str) -> S3Address:
     parts = urlsplit(url)
     if "@" in parts.netloc:
-        raise ValueError("keys don't belong into an address; give them by AWS_ACCESS_KEY_ID or a profile")
+        raise ValueError("keys don't belong in an address; give them through AWS_ACCESS_KEY_ID or a profile")
     if not _BUCKET.fullmatch(parts.netloc):
-        raise ValueError("its bucket is no name of a bucket")
+        raise ValueError("its bucket name is invalid")
     prefix = parts.path.strip("/")
     if prefix and not is_name(prefix):
         raise ValueError("its prefix needs parts of letters, digits, dot, hyphen and underscore")
@@ -109,7 +109,7 @@ def _options(query: str) -> dict[str, str]:
 
 
 def _choice(given: dict[str, str], name: str, choices: Sequence[str]) -> str:
-    """One of the choices; the first one when nothing was said."""
+    """One of the choices; the first is the default."""
     value = given.get(name, choices[0])
     if value not in choices:
         raise ValueError(f"{name} is one of {', '.join(sorted(choices))}, not {value[:20]!r}")

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 CONNECT = timedelta(seconds=5)
 SILENCE = timedelta(seconds=60)
-"""How long a server may send or accept nothing before it is asked again. A whole request has no limit."""
+"""How long a server may send or accept nothing before we retry. A whole request has no limit."""
 _CONNECTIONS = 32
 _REGION = "us-east-1"
 _AWS = (".amazonaws.com", ".amazonaws.com.cn")
@@ -75,7 +75,7 @@ def _follow_no_redirect(context: dict[str, Any], **_: object) -> None:
 
 
 def _skip_headers(_: object, answer: BinaryIO) -> None:
-    """Read the rest of a "100 Continue". botocore's own loop (1.45) spins for ever if the connection ends."""
+    """Read the rest of a "100 Continue". botocore's own loop (1.45) spins forever if the connection ends."""
     while (line := answer.readline()) != b"\r\n":
         if not line:
             raise ConnectionAbortedError("the answer broke off")

@@ -32,7 +32,7 @@ NO_CHECKSUMS = UNSUPPORTED | {
     "XAmzContentSHA256Mismatch", "SignatureDoesNotMatch", "BadDigest", "InvalidDigest", "400", "411",
     "MissingContentMD5", "AccessDenied",
 }  # fmt: skip
-"""What servers answer that want another checksum, or whose policy wants the body signed."""
+"""Error codes from servers that want another checksum, or whose policy requires a signed body."""
 _KEYS = frozenset(
     {
         "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken", "TokenRefreshRequired",
@@ -56,7 +56,7 @@ _AGAIN = frozenset(
         "XAmzContentSHA256Mismatch", "408", "409", "429",
     }
 )  # fmt: skip
-"""Besides all with status 500 and above. Digests may not fit because the way damaged the bytes.
+"""Retried, like every status 500 and above. Digests may mismatch after damage in transit.
 https://docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html"""
 _BROKEN_TLS = re.compile("EOF|BAD_RECORD_MAC|BAD_LENGTH")
 """How OpenSSL reports a connection that broke, which is no fault of the certificate."""
@@ -78,7 +78,7 @@ _TRANSPORT = (
 )
 
 CLIENT_ERRORS = (boto.BotoCoreError, boto.ClientError, ResponseParserError, HTTPError)
-"""All that the client raises."""
+"""Every error that the client raises."""
 
 
 class BucketElsewhereError(StoreError):
@@ -114,7 +114,7 @@ def explain(error: Exception, *, store: str, bucket: str, asked: str) -> StoreEr
     if code == "NoSuchBucket":
         return BucketNotFoundError(store=store, bucket=bucket, evidence=evidence)
     if code == "RequestTimeTooSkewed":
-        what += " (the clock of this machine and that of the store differ)"
+        what += " (the clocks of this machine and the store differ)"
     if region := error.response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("x-amz-bucket-region"):
         evidence.append(f"the bucket's region is {region[:40]}")
     kinds = {
@@ -124,7 +124,7 @@ def explain(error: Exception, *, store: str, bucket: str, asked: str) -> StoreEr
         BucketElsewhereError: _ELSEWHERE,
         StoreUnreachableError: _AGAIN,
     }
-    for sign in (code, str(status)):  # servers invent codes; then the status tells
+    for sign in (code, str(status)):  # servers invent codes; then the status decides
         for kind, signs in kinds.items():
             if sign in signs:
                 return kind(store=store, what=what, evidence=evidence)

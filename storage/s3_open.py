@@ -1,4 +1,4 @@
-"""From an address in S3 to its backend."""
+"""Opening the backend for an S3 address."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from cw_snapshot.storage.s3_address import parse_s3
 
 
 def open_s3(url: str) -> S3Backend:
-    """The backend at `url`; nothing is asked yet.
+    """The backend at `url`; sends no request.
 
-    :raises UnsupportedUrlError: it is no address.
+    :raises UnsupportedUrlError: the address is invalid.
     :raises StoreKeysError: the environment names a profile that does not exist.
     """
     return S3Backend(parse_s3(url))

@@ -1,8 +1,8 @@
-"""Sealing: what makes the bytes of an encrypted repository secret, and every change of them noticed.
+"""Sealing: encrypts and authenticates the bytes of an encrypted repository.
 
-AES-256-GCM. The repository has one random master key; each object has a random salt, and HKDF-SHA256
-makes the object's own key of both. So no writer has to remember a counter, and no nonce comes twice: in a
-pack it is the offset, and every other object is sealed in one piece.
+AES-256-GCM. The repository has one random master key; each object has a random salt, and HKDF-SHA256 derives
+the object's key from both. So no writer has to remember a counter, and no nonce repeats: in a pack it is the
+offset, and every other object is sealed in one piece.
 
 A repository without encryption has a `Sealer` without a key, which leaves all bytes as they are.
 """
@@ -34,12 +34,12 @@ _HEADER = struct.Struct("<8sII32s")
 _ONLY = bytes(12)
 """The nonce of a key that seals one thing."""
 
-_UNTRUE = "it was changed, or is another's: the key does not open it"
-_OPEN = "it is not encrypted, as all of this repository is"
+_UNTRUE = "it was changed, or belongs to another object or repository: the key does not open it"
+_OPEN = "it is not encrypted, but this repository is"
 
 
 def derive_key(secret: bytes, salt: bytes, purpose: str) -> bytes:
-    """A key of `KEY_SIZE` bytes that tells nothing of `secret`, nor of its other keys."""
+    """A key of `KEY_SIZE` bytes that reveals nothing about `secret` or its other keys."""
     info = f"cw-snapshot/{purpose}/1".encode()
     return HKDF(algorithm=SHA256(), length=KEY_SIZE, salt=salt, info=info).derive(secret)
 
@@ -51,11 +51,11 @@ class PackSealer:
         self.salt = salt
         """Empty for a pack that is not encrypted."""
         self.overhead = TAG_SIZE if salt else 0
-        """Bytes that a part is longer when it is sealed."""
+        """Bytes that sealing adds to a part."""
         self._cipher = AESGCM(derive_key(master, salt, "pack")) if master and salt else None
 
     def seal(self, part: Bytes, offset: int, target: memoryview) -> None:
-        """Write `part`, sealed, to `target`, which is `overhead` bytes longer and lies elsewhere."""
+        """Write `part`, sealed, to `target`, which is `overhead` bytes longer and does not overlap it."""
         if self._cipher is None:
             target[:] = part
         else:
@@ -64,7 +64,7 @@ class PackSealer:
     def open(self, part: Bytes, offset: int) -> Bytes:
         """What was sealed at `offset`; `part` itself where nothing is encrypted.
 
-        :raises ValueError: these are not the bytes, or not the pack or the offset.
+        :raises ValueError: the bytes, the pack or the offset are wrong.
         """
         if self._cipher is None:
             return part
@@ -74,17 +74,17 @@ class PackSealer:
         return room
 
     def open_all(self, parts: Iterable[tuple[Bytes, int]], room: memoryview) -> dict[int, str]:
-        """Write what was sealed to `room`, one part behind the other.
+        """Decrypt the parts into `room`, back to back.
 
         :param parts: each with its offset.
-        :returns: what is wrong, by the number of the part.
+        :returns: errors by part number.
         """
         assert self._cipher is not None
         faults = {}
         begin = 0
         for number, (part, offset) in enumerate(parts):
             end = begin + len(part) - TAG_SIZE
-            try:  # `decrypt` would keep all other threads of Python waiting
+            try:  # `decrypt` would block all other Python threads
                 self._cipher.decrypt_into(*self._place(offset, part), room[begin:end])
             except (InvalidTag, ValueError):
                 faults[number] = _UNTRUE
@@ -122,7 +122,7 @@ class Sealer:
         return header + self._cipher(header).encrypt(_ONLY, data, self._bound(header, what))
 
     def open(self, data: Bytes, what: str) -> Bytes:
-        """What was sealed.
+        """The original bytes of a sealed object.
 
         :raises ValueError: `data` is not what `seal` gave for `what` in this repository.
         """
@@ -140,11 +140,11 @@ class Sealer:
             raise ValueError(_UNTRUE) from error
 
     def new_pack(self) -> PackSealer:
-        """For a pack that is written now."""
+        """The sealer for a new pack."""
         return PackSealer(self._master, secrets.token_bytes(SALT_SIZE) if self._master else b"")
 
     def pack(self, salt: bytes) -> PackSealer:
-        """For a pack that has this salt.
+        """The sealer for the pack with this salt.
 
         :raises ValueError: it is encrypted, and the repository is not, or the other way round.
         """

@@ -23,9 +23,9 @@ class Usage:
     data_bytes: int = 0
     """Those that are not all zero."""
     snapshot_bytes: int = 0
-    """Those that are different within their snapshot: ranks and nodes have much in common."""
+    """Those that are unique within their snapshot: ranks and nodes have much in common."""
     unique_bytes: int = 0
-    """Those that are different within all of these snapshots."""
+    """Those that are unique across all of these snapshots."""
     stored_bytes: int = 0
     """The same, as they are stored: compressed."""
 
@@ -34,7 +34,7 @@ class Usage:
 class RepositoryStats:
     total: Usage
     jobs: dict[str, Usage]
-    """What several jobs need is counted in each."""
+    """Data shared by several jobs counts for each."""
     object_bytes: int
     """Everything in the store."""
     garbage_bytes: int

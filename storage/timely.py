@@ -1,11 +1,11 @@
-"""Committing a snapshot that relies on chunks which others have stored, beside prunes.
+"""Committing a snapshot that relies on existing chunks while prunes may run.
 
-A take reads the index once and then relies on what it says for as long as it lasts. A prune may
-condemn a part of that, and deletes it when the shortest grace is over, not before. So a commit that
-comes within a safe part of the shortest grace only looks whether all packs are there, in case somebody
-did not keep to that: a clock was set forward, or a prune was told that it is alone. A later one looks at
-everything again. The time is measured by a clock that counts while the machine sleeps: a laptop that was
-closed in the middle of a take is late (https://github.com/kopia/kopia/issues/1949).
+A take reads the index once and then relies on it throughout. A prune may condemn a part of that, and deletes
+it when the shortest grace is over, not before. So a commit that comes within a safe part of the shortest
+grace only checks that all packs exist, in case that rule was broken: a clock was set forward, or a prune ran
+with `--alone`. A later commit checks everything again. The time is measured by a clock that counts while the
+machine sleeps: a laptop that was closed in the middle of a take is late
+(https://github.com/kopia/kopia/issues/1949).
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from cw_snapshot.storage.repository import Repository
 def commit_in_time(
     repository: Repository, *, index: ChunkIndex, nodes: Sequence[NodeManifest], **fields: Any
 ) -> Commit:
-    """:meth:`Repository.commit` for manifests that were written by an index.
+    """:meth:`Repository.commit` for manifests that were written against an index.
 
-    :param index: on which the operation's broker relied.
+    :param index: the index that the operation's broker relied on.
     :param fields: what `Repository.commit` takes.
     :raises PrunedMeanwhileError: something that the snapshot needs is gone, or will be. There is no commit.
     """
@@ -64,14 +64,14 @@ def _create_in_time(
     indexes: Sequence[str],
     create: Callable[[], SnapshotRef | None],
 ) -> None:
-    """Call `create`, which gives the snapshot if it has made one, unless something is missing; look again
-    if that took long."""
+    """Unless something is missing, call `create`, which returns the snapshot if it made one. Check again if
+    that took long."""
     loaded = index.loaded
     late = trash.boot_clock() - loaded > trash.trusted_seconds()
     if late or not _packs_are_there(repository, index, indexes):
         loaded = _look_again(repository, nodes)
     ref = create()
-    # Just then, of all times, everything may have stood still.
+    # Everything may have been paused at exactly that moment.
     if ref is not None and trash.boot_clock() - loaded > trash.trusted_seconds():
         try:
             _look_again(repository, nodes)
@@ -82,7 +82,7 @@ def _create_in_time(
 
 
 def _packs_are_there(repository: Repository, index: ChunkIndex, indexes: Sequence[str]) -> bool:
-    """Those on which it may rely, and those that the snapshot's own index objects name."""
+    """Check the packs that the snapshot may rely on, and those that its own index objects name."""
 
     def packs_in(digest: str) -> list[str]:
         return [pack.digest for pack in repository.read_index(digest)]
@@ -99,7 +99,7 @@ def _packs_are_there(repository: Repository, index: ChunkIndex, indexes: Sequenc
 def _look_again(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
     """Raise unless everything that the manifests need is there, and stays for the shortest grace at least.
 
-    Returns since when that is known, by `boot_clock`.
+    Returns the time of the check, by `boot_clock`.
     """
     begun = trash.boot_clock()
     now = trash.store_clock(repository.backend)

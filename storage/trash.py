@@ -1,9 +1,9 @@
-"""What prunes have condemned, and until when everybody may rely on it all the same.
+"""What prunes have condemned, and how long it stays available.
 
-A prune deletes nothing that it finds unneeded. It writes a *trash entry* that names it, and a later
-prune deletes it when the entry's grace is over and no snapshot needs it still. Takes that begin
-after the entry was written do not rely on what it names; those that had begun before have their
-commit before the grace is over, or look again (:mod:`~cw_snapshot.storage.timely`).
+A prune does not delete unneeded data at once. It writes a *trash entry* that names it, and a later prune
+deletes it when the entry's grace is over and no snapshot needs it. Takes that begin after the entry was
+written do not rely on what it names; those that began earlier commit before the grace is over, or check again
+(:mod:`~cw_snapshot.storage.timely`).
 
     trash/<32 hex digits>   one sealed JSON object: grace, packs, manifests
 """
@@ -36,32 +36,32 @@ from cw_snapshot.storage.sealing import Sealer
 
 SCHEMA = "cw-snapshot/trash/1"
 MAX_TRASH_SIZE = 32 << 20
-"""Bytes of a trash entry that a reader accepts."""
+"""Largest trash entry that a reader accepts, in bytes."""
 MOST_NAMES = 100_000
 """Objects that one entry names; more need several."""
 FEW_NAMES = 32
 """Objects that an entry of less than 4 KiB names."""
 
 SHORTEST_GRACE = timedelta(hours=1)
-"""Nothing is deleted earlier after it was condemned, unless nobody else uses the repository. Writers
-rely on this without knowing the grace of any prune."""
+"""Minimum time between condemning and deleting, unless nobody else uses the repository. Writers rely on this
+without knowing the grace of any prune."""
 
 
 def boot_clock() -> float:
-    """Seconds since this machine started, those in which it slept included."""
+    """Seconds since boot, including suspend."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def trusted_seconds() -> float:
-    """How long what was read of the trash may be relied on without looking again. The rest of the
-    shortest grace is for clocks that tick in seconds, and for answers that are under way."""
+    """How long a read of the trash stays valid. The rest of the shortest grace allows for clocks with
+    one-second resolution and for responses in flight."""
     return SHORTEST_GRACE.total_seconds() * 3 / 4
 
 
 def store_clock(backend: Backend) -> float:
-    """What time it is for the store: that of an object made for this.
+    """The store's current time, taken from a probe object.
 
-    :raises StoreFullError: there is no room for it, and the store does not tell the time otherwise.
+    :raises StoreFullError: there is no room for it, and the store has no other clock.
     """
     name = f"{layout.PROBES}{secrets.token_hex(8)}"
     try:
@@ -99,24 +99,24 @@ class TrashEntry:
     condemned: float
     """When, by the store's clock."""
     grace: float
-    """Seconds from then on in which nothing of it is deleted."""
+    """Seconds after that during which none of it is deleted."""
     packs: frozenset[str] = frozenset()
     manifests: frozenset[str] = frozenset()
     """Digests."""
     damage: IntegrityError | None = None
-    """Why nobody knows what it names: then it may be everything."""
+    """Why the entry is unreadable. It may then name anything."""
 
     @property
     def ends(self) -> float:
-        """From when on things may be deleted, by the store's clock."""
+        """The earliest time for deletion, by the store's clock."""
         return self.condemned + self.grace
 
 
 def read_trash(backend: Backend, sealer: Sealer, known: Collection[str] = ()) -> list[TrashEntry]:
     """All entries but those whose names are `known`.
 
-    One that can't be read is in the list with its `damage`. It must not keep anybody from taking or
-    restoring, and deletes nothing: no prune can read it either.
+    An unreadable entry is listed with its `damage`. It must not block takes or restores. It deletes nothing,
+    because no prune can read it either.
     """
     entries = []
     for found in backend.list(layout.TRASH):
@@ -144,8 +144,8 @@ def condemned_among(entries: Iterable[TrashEntry], packs: Collection[str]) -> Co
 def condemn(
     backend: Backend, sealer: Sealer, grace: timedelta, packs: Sequence[str], manifests: Sequence[str]
 ) -> int:
-    """Write entries that name these digests, and tell how many are named, packs first: where the store is too
-    full for all, a few. When these are gone there is room for the next.
+    """Write entries that name these digests, packs first, and return how many were named. A nearly full store
+    gets only a few; deleting those makes room for more.
 
     :raises StoreFullError: not even that fits.
     """
@@ -174,7 +174,7 @@ def condemn(
 def decode_trash(data: Bytes, name: str, modified: float, sealer: Sealer) -> TrashEntry:
     """Parse the trash entry `name`, which the store lists with the time `modified`.
 
-    :raises TrashDamagedError: it is none, whatever the bytes.
+    :raises TrashDamagedError: it is not a trash entry, whatever the bytes.
     :raises ForeignObjectError: it was written for another repository.
     """
     try:
@@ -202,5 +202,5 @@ def decode_trash(data: Bytes, name: str, modified: float, sealer: Sealer) -> Tra
 def _digests(fields: Fields, key: str) -> frozenset[str]:
     found = fields.sequence(key)
     if not all(isinstance(digest, str) and layout.is_digest(digest) for digest in found):
-        raise ValueError(f'"{key}" names objects that can\'t be')
+        raise ValueError(f'"{key}" names invalid objects')
     return frozenset(found)

@@ -1,4 +1,4 @@
-"""From a repository's address to its backend."""
+"""Opening the backend for a repository address."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from cw_snapshot.storage.errors import UnsupportedUrlError
 from cw_snapshot.storage.given_path import given_path
 
 _OURS = (".", "lost+found", "packs", "index", "manifests", "snapshots", "keys", "spare")
-"""What a new file system, or an init that was cut off, may have left."""
+"""Possible leftovers of a new file system or an interrupted init."""
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://", re.ASCII)
 
 
 def _has_other_files(folder: Path) -> bool:
-    """Whether a folder is used for something else than a repository."""
+    """Whether a folder is used for something other than a repository."""
     if not folder.is_dir() or (folder / layout.CONFIG).exists():
         return False
     return any(not name.name.startswith(_OURS) for name in folder.iterdir())

@@ -1,7 +1,7 @@
 """What snapshots need: the chunks in the index that their manifests name.
 
-Chunks are flags over the rows of a `ChunkIndex`, one byte each. Of a chunk that is stored several
-times, the most reliable copy is the one that is needed.
+Chunks are flags over the rows of a `ChunkIndex`, one byte each. If a chunk has several copies, only the most
+reliable one counts as needed.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class SnapshotUsage:
     """All pages that the job had, ZERO ones included."""
     zero_bytes: int
     problems: tuple[IntegrityError, ...]
-    """What of it is damaged or missing, and so is not in the numbers."""
+    """Its damaged or missing parts, which the numbers exclude."""
 
 
 def survey(

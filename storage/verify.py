@@ -1,7 +1,7 @@
-"""Verifying a snapshot: is everything there, and are its bytes what they were?
+"""Verifying that a snapshot is complete and unchanged.
 
-Problems are collected, not raised, so that one run tells all that is wrong. Errors of the store
-itself (it does not answer, it refuses) are raised: they say nothing about the snapshot.
+Problems are collected, not raised, so that one run reports them all. Errors of the store itself (it does not
+answer, it refuses) are raised: they say nothing about the snapshot.
 """
 
 from __future__ import annotations
@@ -63,14 +63,14 @@ class VerifyResult:
     packs: int
     """Packs that the snapshot needs and the index knows."""
     chunks: int
-    """Different chunks in them that it needs."""
+    """Distinct chunks in them that it needs."""
     chunks_read: int
-    """Of these, how many were read back, decompressed and found right."""
+    """Of these, how many were read back, decompressed and verified."""
     bytes_read: int
     """Their bytes, decompressed."""
     harm: tuple[IntegrityError, ...] = ()
-    """The problems without those of which a restore notices nothing: of a pack's footer, or of a chunk that
-    is whole in another pack."""
+    """The problems that affect a restore. Excludes damaged footers and chunks that are intact in another
+    pack."""
 
     @property
     def ok(self) -> bool:
@@ -78,12 +78,12 @@ class VerifyResult:
 
     @property
     def harmed(self) -> bool:
-        """Whether it can't be restored wholly. It can while only index objects are wrong."""
+        """Whether a full restore is impossible. Damaged index objects alone do not prevent one."""
         return not all(map(_of_index, self.harm))
 
     @property
     def lost(self) -> bool:
-        """Whether nothing can help it: see :func:`is_loss`."""
+        """Whether it is unrecoverable: see :func:`is_loss`."""
         return any(map(is_loss, self.harm))
 
 
@@ -92,8 +92,8 @@ def _of_index(problem: IntegrityError) -> bool:
 
 
 def is_loss(problem: IntegrityError) -> bool:
-    """Whether a snapshot with this problem is lost. Another version, a disk that is well, or a new index may
-    give back the others."""
+    """Whether a snapshot with this problem is lost. Another version, a healthy disk, or a new index may
+    recover the others."""
     if isinstance(problem, ChunkMissingError) and problem.fields.get("nowhere"):
         return True
     return not (_of_index(problem) or isinstance(problem, _PERHAPS_WHOLE))
@@ -112,8 +112,8 @@ def verify_snapshot(
 ) -> VerifyResult:
     """Verify commit, manifests, index, packs and chunks of `ref`.
 
-    :param share: the part of the chunks to read back, from 0.0 (only that all is there) to 1.0.
-    :param seed: which chunks a part of them is; another seed reads others.
+    :param share: the part of the chunks to read back, from 0.0 (presence only) to 1.0.
+    :param seed: selects the sample; another seed reads other chunks.
     :param progress: called with the decompressed bytes read and those to read.
     :raises SnapshotNotFoundError: there is no such snapshot.
     :raises StoreError: the store does not answer.
@@ -173,7 +173,7 @@ class Verification:
 
     @property
     def problems(self) -> tuple[IntegrityError, ...]:
-        """Each once, also when many snapshots have it."""
+        """Each problem once, even if many snapshots share it."""
         different = {problem.message: problem for problem in self._problems}
         return tuple(different[message] for message in sorted(different))
 
@@ -190,7 +190,7 @@ class Verification:
         )
 
     def check_manifests(self, commit: Commit, index: ChunkIndex) -> ChunkTable:
-        """Check the manifests against the index; all chunks that they need and the index has."""
+        """Check the manifests against the index. Returns all chunks that they need and the index has."""
         ids = [np.zeros((0, 4), np.uint64)]
         rows = [np.zeros(0, np.int64)]
         for entry in commit.nodes:
@@ -229,7 +229,7 @@ class Verification:
             self.report(ManifestDamagedError(name=name, what=f"chunk {chunk} has another length in its pack"))
 
     def check_packs(self, table: ChunkTable, index: ChunkIndex) -> ChunkTable:
-        """Check that the packs are there and that their footers agree; the chunks in those that are there."""
+        """Check that the packs exist and their footers agree. Returns the chunks of the existing packs."""
         present = []
         for pack in np.unique(table.pack).tolist():
             if index.is_lost(pack):

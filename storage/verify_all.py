@@ -24,18 +24,18 @@ class RepositoryVerifyResult:
     """What a verification found."""
 
     sound: tuple[SnapshotRef, ...]
-    """Snapshots with which nothing is wrong, as far as it was read."""
+    """Snapshots with no problem in the data that was read."""
     damaged: tuple[SnapshotRef, ...]
-    """Snapshots that can't be restored wholly."""
+    """Snapshots that can't be fully restored."""
     lost: tuple[SnapshotRef, ...]
-    """Those of them that nothing can help."""
+    """The unrecoverable ones among them."""
     problems: tuple[IntegrityError, ...]
     packs: int
     """Packs whose footers were compared with the index."""
     chunks: int
     """Chunks in them."""
     chunks_read: int
-    """Of these, how many were read back, decompressed and found right."""
+    """Of these, how many were read back, decompressed and verified."""
     bytes_read: int
     """Their bytes, decompressed."""
 
@@ -49,11 +49,11 @@ def verify_repository(
     progress: Progress | None = None,
     worker_init: Callable[[], None] | None = None,
 ) -> RepositoryVerifyResult:
-    """Verify all snapshots, and all packs that an index names, also those that no snapshot needs: the
+    """Verify all snapshots, and all packs that an index names, including those that no snapshot needs: the
     next take may rely on them, unless they are condemned.
 
-    :param share: the part of the chunks to read back, from 0.0 (only that all is there) to 1.0.
-    :param seed: which chunks a part of them is; another seed reads others.
+    :param share: the part of the chunks to read back, from 0.0 (presence only) to 1.0.
+    :param seed: selects the sample; another seed reads other chunks.
     :param progress: called with the decompressed bytes read and those to read.
     :raises StoreError: the store does not answer.
     """
@@ -99,7 +99,7 @@ def verify_repository(
                 lost.add(ref)
 
         survey(repository, refs, index, judge, threads=threads)
-    # What nobody needs may have been pruned since we began.
+    # Unneeded data may have been pruned since we began.
     garbage = {
         layout.pack_name(index.packs[row])
         for row in np.flatnonzero(index.pack_bytes(needed) == 0).tolist()

@@ -6,8 +6,8 @@
     uploader threads  hash and store full packs, and now and then an interim index
     finish            index, then manifest
 
-What is written becomes a snapshot only when a commit names the manifest: whatever is left
-behind by a failure is unreferenced, and the next take uses what is indexed of it.
+The data becomes a snapshot only when a commit names the manifest. A failure leaves unreferenced data, and the
+next take reuses the indexed part.
 """
 
 from __future__ import annotations
@@ -90,16 +90,16 @@ class BufferCounts:
 
 
 _BATCHES_PER_THREAD = 4
-"""One is worked on, one is read, and two wait. More would only be cold memory."""
+"""One is being processed, one is being read, and two wait. More would only be cold memory."""
 
 
 def share_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, threads: int) -> BufferCounts:
-    """How many read and pack buffers `budget` bytes pay for, two of each at the least: half of it for
-    reading, or as much as `threads` can use, and the rest for packs, which wait where a store is slow.
+    """How many read and pack buffers fit in `budget` bytes, at least two of each. Reading gets half, or as
+    much as `threads` can use. The rest goes to packs, which queue up when the store is slow.
 
     A batch is counted twice, for what its chunks become when they are compressed.
 
-    :raises MemoryBudgetError: not even the least fits.
+    :raises MemoryBudgetError: not even the minimum fits.
     """
     batch = 2 * buffer_size(sizes.read_unit, params)
     pack = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
@@ -199,9 +199,8 @@ class TreeWriter:
     ) -> None:
         """Read all of `source` and store it as stream `name`.
 
-        Returns when the source has been read and its `finish` has returned: it is not needed any
-        more, while its last chunks are still worked on. May be called by several threads at the
-        same time.
+        Returns when the source has been read and its `finish` has returned: the source is no longer needed,
+        though its last chunks are still being processed. May be called by several threads at the same time.
 
         :param lane: streams of one lane are stored next to each other.
         :param size: bytes, for a file; None for memory.
@@ -247,9 +246,9 @@ class TreeWriter:
             self.close()
 
     def close(self) -> None:
-        """Give up unless finished, and wait for the threads to end. May be called again."""
+        """Abort unless finished, and wait for the threads to exit. Idempotent."""
         if not self._finished:
-            self._monitor.fail(StoppedError(what="the tree was given up."), reported=True)
+            self._monitor.fail(StoppedError(what="storing the tree was aborted."), reported=True)
             self._finished = True
         self._crew.join()
         self._lanes.join()
@@ -319,7 +318,7 @@ class TreeWriter:
         return Result(found, b"".join(ids), frames)
 
     def _append(self, stream: StreamBuild, sequence: int, result: Result) -> None:
-        """Bring results into order and their frames into packs.
+        """Put results in order and append their frames to packs.
 
         `stream.appended` moves on only when a result's frames are in a pack, so one thread at a
         time finds the next one; any other leaves its result to that thread. Results wait in

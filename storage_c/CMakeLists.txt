@@ -7,6 +7,6 @@ endif()
 # Loaded by storage/native.py.
 add_library(cwstorage SHARED planes.c decode.c)
 target_link_libraries(cwstorage PRIVATE ${ZSTD_LIBRARY})
-# Without it the loops are not made of vector instructions, and take thrice as long.
+# Without it the loops are not vectorized and take three times as long.
 set_source_files_properties(planes.c PROPERTIES COMPILE_OPTIONS -O3)
 install(TARGETS cwstorage LIBRARY DESTINATION cw_snapshot/native)

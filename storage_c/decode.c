@@ -1,6 +1,6 @@
-/* Chunks out of their frames, whose format docs/internals/repository.md has.
+/* Decodes frames into chunks. docs/internals/repository.md describes the format.
  *
- * In C because a restore does it for each chunk: into memory that is used again, and without Python's lock. */
+ * In C because a restore does it for each chunk: into reused memory, and without the GIL. */
 #include <string.h>
 #include <zstd.h>
 
@@ -75,7 +75,7 @@ static const char *decode(ZSTD_DCtx *context, enum codec codec, const uint8_t *f
 	return "its codec is not known to this version";
 }
 
-/* Write `count` chunks to `chunks`, one behind the other, whole words each.
+/* Write `count` chunks to `chunks`, back to back, whole words each.
  *
  * Frame i has stored[i] bytes at frames + at[i], and sizes[i] when it is decompressed; `room` has as many bytes as
  * the longest chunk. faults[i] is what is wrong with it, or NULL. Returns how many have a fault. */

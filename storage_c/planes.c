@@ -1,7 +1,7 @@
-/* The bytes of numbers, sorted by their place in the number, and back: storage/planes.py tells why. */
+/* Splits numbers into byte planes and joins them again. storage/planes.py explains why. */
 #include "planes.h"
 
-/* Compiled twice; the machine that loads it has one chosen. */
+/* Compiled twice; the loader picks the version for the CPU. */
 #define EXPORT __attribute__((visibility("default"), target_clones("avx2", "default")))
 
 EXPORT void cw_split_2(const uint16_t *restrict words, uint8_t *restrict planes, size_t n)
