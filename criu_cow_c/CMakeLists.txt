@@ -5,7 +5,7 @@ add_library(cw_cow MODULE mask_scan.c mask_read.c mask_ranges.c old_kernel.c vmf
 set_target_properties(cw_cow PROPERTIES PREFIX "")
 install(TARGETS cw_cow LIBRARY DESTINATION cw_snapshot/native/criu-plugins)
 
-add_executable(cw-init init.c io_uring_filter.c others.c safe_open.c tasks.c)
+add_executable(cw-init init.c init_options.c io_uring_filter.c others.c safe_open.c tasks.c)
 
 # Part of the job and of its snapshots: it must not depend on this machine's libc.
 add_executable(cw-ranks ranks.c)

@@ -21,13 +21,13 @@
  *   error ERRNO WHAT  instead of started
  */
 #define _GNU_SOURCE
+#include "init_options.h"
 #include "io_uring_filter.h"
 #include "others.h"
 #include "safe_open.h"
 
 #include <errno.h>
 #include <fcntl.h>
-#include <getopt.h>
 #include <grp.h>
 #include <poll.h>
 #include <sched.h>
@@ -36,39 +36,15 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/file.h>
 #include <sys/mount.h>
 #include <sys/prctl.h>
 #include <sys/signalfd.h>
 #include <sys/stat.h>
-#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
 
-#define MAX_GROUPS    1024
 #define OFFERED_STDIO 100
-
-struct options {
-	int restore;
-	int status_dir;      /* directory of the status file */
-	int running;         /* locked as long as we live, or -1 */
-	const char *status_name;
-	int ready;
-	const char *input;  /* file that is open as our stdin: the command's, too */
-	const char *output; /* log file of the command's stdout, ... */
-	const char *errors; /* ... and of its stderr; the same path gives one file */
-	int allow_io_uring;
-	int set_user;
-	uid_t uid;
-	gid_t gid;
-	gid_t group[MAX_GROUPS];
-	size_t groups;
-	int last_pid; /* restore: pids at and below are left free for the restored tasks */
-	pid_t root;   /* restore: pid of the job root, from the images */
-	int until;    /* pidfd of the process whose exit kills the job, or -1 */
-	char **command;
-};
 
 static const int forwarded[] = { SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGWINCH };
 
@@ -88,101 +64,6 @@ static _Noreturn void give_up(const struct options *o, const char *what)
 {
 	tell(o, "error %d %s\n", errno, what);
 	_exit(125);
-}
-
-static long number(const char *text, const char *option)
-{
-	char *end;
-
-	errno = 0;
-	long value = strtol(text, &end, 10);
-	if (errno || end == text || *end || value < 0) {
-		fprintf(stderr, "cw-init: %s: '%s' is not a number\n", option, text);
-		_exit(2);
-	}
-	return value;
-}
-
-static void parse_groups(struct options *o, char *text)
-{
-	for (char *one = strtok(text, ","); one; one = strtok(NULL, ",")) {
-		if (o->groups == MAX_GROUPS) {
-			fprintf(stderr, "cw-init: more than %d groups\n", MAX_GROUPS);
-			_exit(2);
-		}
-		o->group[o->groups++] = (gid_t)number(one, "--groups");
-	}
-}
-
-static void open_status_dir(struct options *o, char *path)
-{
-	char *slash = strrchr(path, '/');
-
-	if (!slash || !slash[1]) {
-		fprintf(stderr, "cw-init: --status '%s' is not an absolute file name\n", path);
-		_exit(2);
-	}
-	o->status_name = slash + 1;
-	*slash = 0;
-	o->status_dir = cw_open_linkless(*path ? path : "/", O_PATH | O_DIRECTORY | O_CLOEXEC);
-	if (o->status_dir < 0) {
-		fprintf(stderr, "cw-init: %s: %s\n", path, strerror(errno));
-		_exit(2);
-	}
-	/* The job also runs without the lock, for example on a file system that has none. */
-	o->running = openat(o->status_dir, "running", O_RDWR | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0600);
-	if (o->running >= 0)
-		flock(o->running, LOCK_EX);
-}
-
-static struct options parse(int argc, char **argv)
-{
-	static const struct option longs[] = {
-		{ "status", required_argument, NULL, 's' }, { "ready", required_argument, NULL, 'r' },
-		{ "allow-io-uring", no_argument, NULL, 'a' }, { "uid", required_argument, NULL, 'u' },
-		{ "gid", required_argument, NULL, 'g' }, { "groups", required_argument, NULL, 'G' },
-		{ "stdout", required_argument, NULL, 'o' }, { "stderr", required_argument, NULL, 'e' },
-		{ "last-pid", required_argument, NULL, 'l' }, { "root", required_argument, NULL, 'R' },
-		{ "until", required_argument, NULL, 'U' }, { "stdin", required_argument, NULL, 'i' },
-		{ NULL, 0, NULL, 0 },
-	};
-	struct options o = { .status_dir = -1, .running = -1, .ready = -1, .until = -1 };
-	pid_t until = 0;
-	int c;
-
-	if (argc < 2 || (strcmp(argv[1], "run") && strcmp(argv[1], "restore"))) {
-		fprintf(stderr, "usage: cw-init run|restore OPTIONS -- CMD [ARG...]\n");
-		_exit(2);
-	}
-	o.restore = !strcmp(argv[1], "restore");
-	while ((c = getopt_long(argc - 1, argv + 1, "+", longs, NULL)) != -1) {
-		switch (c) {
-		case 's': open_status_dir(&o, optarg); break;
-		case 'r': o.ready = (int)number(optarg, "--ready"); break;
-		case 'i': o.input = optarg; break;
-		case 'o': o.output = optarg; break;
-		case 'e': o.errors = optarg; break;
-		case 'a': o.allow_io_uring = 1; break;
-		case 'u': o.uid = (uid_t)number(optarg, "--uid"); o.set_user = 1; break;
-		case 'g': o.gid = (gid_t)number(optarg, "--gid"); break;
-		case 'G': parse_groups(&o, optarg); break;
-		case 'l': o.last_pid = (int)number(optarg, "--last-pid"); break;
-		case 'R': o.root = (pid_t)number(optarg, "--root"); break;
-		case 'U': until = (pid_t)number(optarg, "--until"); break;
-		default: _exit(2);
-		}
-	}
-	o.command = argv + 1 + optind;
-	if (!*o.command || o.status_dir < 0 || (o.restore && !o.root)) {
-		fprintf(stderr, "cw-init: --status and a command are needed, and --root for restore\n");
-		_exit(2);
-	}
-	/* Open it now, while we are in the caller's pid namespace. */
-	if (until && (o.until = (int)syscall(SYS_pidfd_open, until, 0)) < 0) {
-		fprintf(stderr, "cw-init: --until %d: %s\n", until, strerror(errno));
-		_exit(2);
-	}
-	return o;
 }
 
 /* Keep the restored tasks' pids free: criu and its helpers take higher ones (pid_namespaces(7),
@@ -392,7 +273,7 @@ static _Noreturn void be_init(const struct options *o)
 
 int main(int argc, char **argv)
 {
-	struct options o = parse(argc, argv);
+	struct options o = cw_init_options(argc, argv);
 
 	if (unshare(CLONE_NEWPID | CLONE_NEWNS | CLONE_NEWIPC))
 		give_up(&o, "unshare");

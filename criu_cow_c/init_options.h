@@ -1,0 +1,35 @@
+/* The command line of cw-init (init.c). */
+#ifndef CW_INIT_OPTIONS_H
+#define CW_INIT_OPTIONS_H
+
+#include <stddef.h>
+#include <sys/types.h>
+
+#define MAX_GROUPS 1024
+
+struct options {
+	int restore;
+	int status_dir;      /* directory of the status file */
+	int running;         /* locked as long as we live, or -1 */
+	const char *status_name;
+	int ready;
+	const char *input;  /* file that is open as our stdin: the command's, too */
+	const char *output; /* log file of the command's stdout, ... */
+	const char *errors; /* ... and of its stderr; the same path gives one file */
+	int allow_io_uring;
+	int set_user;
+	uid_t uid;
+	gid_t gid;
+	gid_t group[MAX_GROUPS];
+	size_t groups;
+	int last_pid; /* restore: pids at and below are left free for the restored tasks */
+	pid_t root;   /* restore: pid of the job root, from the images */
+	int until;    /* pidfd of the process whose exit kills the job, or -1 */
+	char **command;
+};
+
+/* Parse the arguments, open the status directory and the --until pidfd, and lock `running`.
+ * Call it before entering the new namespaces. Exits with status 2 on error. */
+struct options cw_init_options(int argc, char **argv);
+
+#endif
