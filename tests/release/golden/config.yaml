@@ -1,0 +1,12 @@
+state_dir: /golden/state
+repository: /golden/repository
+passphrase_file: ""
+key_file: ""
+cluster: /golden/cluster.json
+max_pause: 1.5m
+threads: 3
+limit_memory: 512MiB
+compression: small
+keep_operations: 50
+keep_operations_for: 30d
+criu_log_level: 3

@@ -1,0 +1,106 @@
+"""The release in a virtual environment of its own, which borrows our dependencies and our criu."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import venv
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.lab import labs
+from tests.engine import Engine
+from tests.release import RELEASE
+
+TODAY = Path(sys.executable)
+_ROOT = Path(__file__).parents[2]
+_SITE = Path(sysconfig.get_path("platlib"))
+_PARTS = ("cli", "coordinator", "errors", "lab", "snapshot", "storage")
+
+
+def output_of(*words: str | Path, exits: int = 0, **options: Any) -> str:
+    done = subprocess.run(words, capture_output=True, text=True, check=False, **options)
+    assert done.returncode == exits, f"{words}: exit {done.returncode}\n{done.stdout}\n{done.stderr}"
+    return done.stdout
+
+
+def surface_of(python: Path) -> Any:
+    return json.loads(output_of(python, "-I", Path(__file__).with_name("surface.py")))
+
+
+@dataclass(frozen=True)
+class Command:
+    """The cw-snapshot of an interpreter, in the folders of an engine."""
+
+    python: Path
+    engine: Engine
+
+    def __call__(self, command: str, *words: str | Path, exits: int = 0) -> Any:
+        """Run it with --json and return the document."""
+        line = (self.python, "-I", "-m", "cw_snapshot.cli", *command.split(), "--json", *words)
+        return json.loads(output_of(*line, exits=exits, env=self.engine.environment, cwd=self.engine.folder))
+
+    def new_repository(self) -> None:
+        """Replace the engine's empty repository with one that this version creates."""
+        shutil.rmtree(self.engine.repository)
+        self("repo init")
+
+    @contextmanager
+    def lab(self) -> Iterator[None]:
+        """Two nodes whose agents are of this version."""
+        name = f"test{os.getpid()}"
+        self("lab up", "--lab", name, "--nics", "1")
+        try:
+            self.engine.environment["CW_SNAPSHOT_CLUSTER"] = str(labs.find(name).cluster_file)
+            yield
+        finally:
+            self.engine.environment.pop("CW_SNAPSHOT_CLUSTER", None)
+            labs.down(name)
+
+
+def build_release(source: Path) -> Path:
+    """Unpack the release into an empty folder and build its native parts, except those for GPUs and NCCL.
+
+    Needs the project's history: run `git fetch --unshallow` in a shallow clone.
+    """
+    output_of("git", "-C", _ROOT, "archive", "-o", source / "release.tar", RELEASE)
+    output_of("tar", "xf", "release.tar", cwd=source)
+    for unused in ("cuda_ckpt_c", "nccl_net_c"):
+        (source / unused / "CMakeLists.txt").write_text("")
+    environment = {**os.environ, "PATH": f"{TODAY.parent}:{os.environ['PATH']}"}
+    for step in ("-B build -G Ninja", "--build build -j 2", "--install build --prefix ."):
+        output_of("cmake", *step.split(), cwd=source, env=environment)
+    return source
+
+
+class Installation:
+    """Starts as the release that `build_release` left in `source`."""
+
+    def __init__(self, prefix: Path, source: Path) -> None:
+        venv.create(prefix, symlinks=True)
+        self.python = prefix / "bin" / "python"
+        site = prefix / _SITE.relative_to(sys.prefix)
+        # Python ignores the .pth files of a folder added this way, and so our editable install.
+        (site / "dependencies.pth").write_text(f"{_SITE}\n")
+        (prefix / "lib" / "cw-snapshot").symlink_to(Path(sys.prefix, "lib", "cw-snapshot"))
+        self._package = site / "cw_snapshot"
+        self._install(source, source)
+
+    def upgrade(self) -> None:
+        """Delete the package and put today's at its path, as pip does."""
+        shutil.rmtree(self._package)
+        self._install(_ROOT, _SITE)
+
+    def _install(self, source: Path, built: Path) -> None:
+        shutil.copytree(built / "cw_snapshot" / "native", self._package / "native")
+        for part in _PARTS:
+            (self._package / part).symlink_to(source / part)
+        used = output_of(self.python, "-I", "-c", "import cw_snapshot.cli as c; print(c.__file__, end='')")
+        assert Path(used).samefile(source / "cli" / "__init__.py")
