@@ -29,13 +29,12 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.lead.cluster import Cluster
     from cw_snapshot.storage.repository import Repository
 
-# gRPC, numpy and cryptography take three quarters of the time in which a command starts: commands import
-# what needs them where they do.
+# gRPC, numpy and cryptography take three quarters of the startup time, so commands import them lazily.
 
 
 @dataclass(slots=True)
 class Context:
-    """What every command gets: settings, and the rooms they lead to."""
+    """What every command gets: settings, and the resources they name."""
 
     settings: Settings
     json: bool = False
@@ -71,13 +70,12 @@ class Context:
         return Cluster.load(self.settings.cluster)
 
     def emit(self, name: str, document: Mapping[str, Any], text: Callable[[], None]) -> None:
-        """Print a report of what was done or found, which the exit status tells too: one JSON document, or
-        what `text` prints."""
+        """Print a result that the exit status also conveys: one JSON document, or what `text` prints."""
         self.only_report()
         self.answer(name, document, text)
 
     def only_report(self) -> None:
-        """What is printed only reports what the exit status tells too, and may be lost."""
+        """Mark the output as safe to lose, because the exit status conveys the same."""
         if (output := click.get_current_context().find_object(Output)) is not None:
             output.reports = True
 
@@ -90,12 +88,12 @@ class Context:
 
 
 def note(message: str) -> None:
-    """Something about the work, not its result: on stderr. When nobody hears it the work goes on."""
+    """Print a status message on stderr. A failed write does not stop the work."""
     click.echo(_printable_lines(message), err=True)
 
 
 def warn_of_conditions(repository: Repository) -> None:
-    """Tell that the store of a repository can't arbitrate."""
+    """Warn that the repository's store ignores conditional writes."""
     if not repository.config.conditional_writes:
         note(
             "warning: this store ignores If-None-Match: snapshots are safe only as long as one command "
@@ -104,13 +102,13 @@ def warn_of_conditions(repository: Repository) -> None:
 
 
 def warn_of_secrets(context: Context, repository: Repository) -> None:
-    """Tell once of each repository on each machine that it is not encrypted."""
+    """Warn that a repository is not encrypted, once per repository and machine."""
     from cw_snapshot.coordinator.opening import is_new_here
 
     if not repository.sealer.encrypts and is_new_here(repository, context.settings.state_dir):
         note(
-            "warning: memory images hold secrets, and this repository is not encrypted: whoever reads it "
-            "reads the memory of the jobs in it. `repo init --encrypt` makes an encrypted one"
+            "warning: memory images hold secrets, and this repository is not encrypted: its readers "
+            "can see the memory of the jobs in it. `repo init --encrypt` makes an encrypted one"
         )
 
 
@@ -143,7 +141,7 @@ class Command(click.Command):
             raise click.NoSuchOption(word, possibilities=known, ctx=error.ctx) from error
 
     def invoke(self, ctx: click.Context) -> Any:
-        # What came since cli/entry.py held interrupts back arrives here, as KeyboardInterrupt.
+        # Interrupts that cli/entry.py deferred arrive here as KeyboardInterrupt.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
         return super().invoke(ctx)
 
@@ -180,7 +178,7 @@ def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[...
         ),
         "key_file": click.option("--key-file", metavar="FILE", help="Key file of an encrypted repository."),
         "max_pause": click.option(
-            "--max-pause", metavar="DURATION", help="Give up rather than pause the job for longer (5s)."
+            "--max-pause", metavar="DURATION", help="Abort rather than pause the job for longer (5s)."
         ),
         "threads": click.option("--threads", type=int, help="Threads that read, compress and store."),
         "trust": click.option(
@@ -228,7 +226,7 @@ def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[...
 
 
 def report_error(error: CwError, *, as_json: bool) -> int:
-    """Tell the user; returns the exit code."""
+    """Print an error and return its exit code."""
     if as_json:
         document = {
             "schema": "cw-snapshot/error/1",
@@ -244,7 +242,7 @@ def report_error(error: CwError, *, as_json: bool) -> int:
 
 
 def absolute(path: str | Path) -> Path:
-    """A path that somebody wrote, as one that means the same in every folder."""
+    """Make a user-supplied path absolute."""
     try:
         return given_path(path).absolute()
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""`cw-snapshot drill`: try whether a snapshot brings its job back, without a trace."""
+"""`cw-snapshot drill`: test that a snapshot restores, leaving no trace."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 
 _INSIDE = "CW_SNAPSHOT_DRILL"
-"""Set where the command has begun itself anew, in isolation."""
+"""Set once the command has re-executed itself in isolation."""
 
 
 def parse_run_for(text: str) -> timedelta:
@@ -33,19 +33,19 @@ def parse_run_for(text: str) -> timedelta:
     ExitCode.INTEGRITY,
     ExitCode.UNREACHABLE,
     meanings={
-        ExitCode.OK: "the job came back, and every rank went on",
+        ExitCode.OK: "the job was restored, and every rank made progress",
         ExitCode.REFUSED: "it can't be restored here; see the findings",
-        ExitCode.ABORTED: "it was restored, but did not go on; or the drill was interrupted",
+        ExitCode.ABORTED: "it was restored, but made no progress; or the drill was interrupted",
     },
 )
 @settings_options("repository", "threads", "trust")
-@click.option("--for", "run_for", default="10s", show_default=True, help="How long the job is watched.")
+@click.option("--for", "run_for", default="10s", show_default=True, help="How long to watch the job.")
 @click.argument("snapshot", metavar="SNAP")
 def drill_command(context: Context, run_for: str, snapshot: str) -> None:
     """Restore SNAP in isolation, let it run for a while, check every rank, and throw it away.
 
-    The job that was taken may go on meanwhile: the drill has no network, its own shared memory, and
-    whatever it writes goes to memory and is forgotten. It needs the memory and the processors of the job.
+    The original job may keep running. The drill has no network and its own shared memory. Its writes go to
+    memory and are discarded. It needs as much memory and CPU as the job.
     """
     from cw_snapshot.coordinator.drill.run import drill, isolated_command
     from cw_snapshot.coordinator.drill.watch import DrillReport
@@ -72,12 +72,10 @@ def drill_command(context: Context, run_for: str, snapshot: str) -> None:
             click.echo(f"  it {done.ended}")
         for rank in done.ranks:
             name = "all" if rank.rank is None else f"rank {rank.rank}"
-            click.echo(
-                f"  {name}: {rank.cpu_seconds:.2f} s of processor time in {done.watched_seconds:.0f} s"
-            )
+            click.echo(f"  {name}: {rank.cpu_seconds:.2f} s of CPU time in {done.watched_seconds:.0f} s")
         for line in done.changed_files:
             click.echo(f"  used as it is now: {line}")
         for place in done.read_only:
-            click.echo(f"  {place} could only be read")
+            click.echo(f"  {place} was read-only")
 
     context.emit("drill", report.to_json(), text)

@@ -25,13 +25,13 @@ _HEADS = ("NODE", "RANK", "PID", "NIC", "LANES UP", "SENT", "RECEIVED", "RATE", 
 
 @command("links", ExitCode.NOT_FOUND)
 @settings_options()
-@click.option("--watch", "-w", is_flag=True, help="Show them anew each second, until interrupted.")
+@click.option("--watch", "-w", is_flag=True, help="Refresh every second until interrupted.")
 @click.option("--plugin", is_flag=True, help="Only print where the plugin is, for NCCL_NET_PLUGIN.")
 @click.argument("job", required=False)
 def links_command(context: Context, watch: bool, plugin: bool, job: str | None) -> None:
     """Show the links that the ranks of JOB use, and which of them were lost.
 
-    Of processes that use our net plugin for NCCL (docs/links.md).
+    Covers processes that use our net plugin for NCCL (docs/links.md).
     """
     if plugin:
         path = str(net_plugin())

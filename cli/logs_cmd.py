@@ -34,7 +34,7 @@ _POLL = timedelta(milliseconds=200)
     meanings={ExitCode.ABORTED: "interrupted, the job runs on; or a node does not answer"},
 )
 @settings_options()
-@click.option("--follow", "-f", "following", is_flag=True, help="Go on until the job has ended.")
+@click.option("--follow", "-f", "following", is_flag=True, help="Follow the output until the job ends.")
 @click.option("--tail", type=click.IntRange(min=0), metavar="N", help="Begin with the last N lines.")
 @click.option(
     "--node", "nodes", multiple=True, metavar="NODE", help="Only what ran on this node; may be repeated."
@@ -45,8 +45,8 @@ def logs_command(
 ) -> None:
     """Print the stdout and stderr of JOB.
 
-    Of a job on several nodes each line begins with the name of its node; with -f as they come, else one
-    node after the other.
+    For a job on several nodes, each line starts with its node's name. With -f, lines appear as they arrive;
+    otherwise node by node.
     """
     if following and context.json:
         raise UsageError(what="--json is one document, and --follow has no end; give one of them")
@@ -57,13 +57,13 @@ def logs_command(
             _print(context, job, reads, following=following, tail=tail)
         return
     if nodes:
-        raise UsageError(what=f"{job} is no job on several nodes; give no --node")
+        raise UsageError(what=f"{job} is not a job on several nodes; omit --node")
     store.find(job)
     _print(context, job, {"": partial(read_log, store, job)}, following=following, tail=tail)
 
 
 def follow_output(context: Context, job: str, begin: int | None) -> None:
-    """Print what a job prints, until it has ended.
+    """Print a job's output until it ends.
 
     :param begin: offset in its log; None, for a job on several nodes: where their logs end now.
     """

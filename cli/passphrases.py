@@ -27,9 +27,7 @@ def ask_new_passphrase(options: str) -> Passphrase:
     :raises UsageError: there is no terminal, or the two entries differ.
     """
     if not can_ask():
-        raise UsageError(
-            what=f"the new key needs {options}: without a terminal nobody can be asked for a passphrase"
-        )
+        raise UsageError(what=f"the new key needs {options}: there is no terminal to prompt for a passphrase")
     found = _passphrase(getpass("New passphrase: "))
     if _passphrase(getpass("Once more: ")) != found:
         raise UsageError(what="the two passphrases differ; nothing was changed")

@@ -57,7 +57,7 @@ def explain_command(context: Context, only: str | None, picture: Path | None, fi
         "policy-explain", {"jobs": [e.to_json() for e in found], "runner": works}, lambda: _print(found)
     )
     if not works:
-        note("no runner works here: to take snapshots, start `cw-snapshot policy run FILE`")
+        note("no runner is active here: to take snapshots, start `cw-snapshot policy run FILE`")
 
 
 def _print(found: list[Explanation]) -> None:

@@ -35,7 +35,7 @@ def _bar() -> Progress:
 
 
 class Display:
-    """Shows phases and, in phases with bytes, how far they are."""
+    """Shows phases, with progress for those that count bytes."""
 
     def __init__(self) -> None:
         self._bar = _bar() if sys.stderr.isatty() else None

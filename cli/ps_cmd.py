@@ -27,9 +27,9 @@ def _processes(view: JobView) -> str:
 
 
 def _state(context: Context, job: ClusterJob, unknown: set[str]) -> str:
-    """Of all its trees: running when all do, partial when only some; unknown where a node does not tell.
+    """`running` if all trees run, `partial` if some do, `unknown` if a node does not answer.
 
-    :param unknown: gets the reasons for that; many jobs have the same.
+    :param unknown: collects the reasons, which many jobs share.
     """
     from cw_snapshot.coordinator.lead.cluster_jobs import trees_of
     from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -71,7 +71,7 @@ def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[
 
 @command("ps")
 @settings_options()
-@click.option("--all", "-a", "everything", is_flag=True, help="Also jobs that have ended.")
+@click.option("--all", "-a", "everything", is_flag=True, help="Include jobs that have ended.")
 def ps_command(context: Context, everything: bool) -> None:
     """List the jobs of this node, and those that were started on nodes of a cluster."""
     store = context.store()
@@ -109,4 +109,4 @@ def ps_command(context: Context, everything: bool) -> None:
         text,
     )
     for reason in sorted(unknown):
-        note(f"note: how jobs stand on nodes is not known. {reason}")
+        note(f"note: the state of jobs on nodes is unknown. {reason}")

@@ -1,4 +1,4 @@
-"""`cw-snapshot repo export`: a snapshot as plain images of criu."""
+"""`cw-snapshot repo export`: write a snapshot as plain criu images."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from cw_snapshot.errors import ExitCode
 @click.argument("snapshot", metavar="SNAP")
 @click.argument("folder", metavar="DIR", type=GivenPath())
 def export_command(context: Context, nodes: tuple[str, ...], snapshot: str, folder: Path) -> None:
-    """Write SNAP as plain images of criu, from which criu alone restores it.
+    """Write SNAP as plain criu images, which criu can restore by itself.
 
     Each node gets a folder DIR/NODE with images, a script `restore.sh` that restores them without
     cw-snapshot, and a page RESTORE.md that says what must be there. All memory is in them, uncompressed.

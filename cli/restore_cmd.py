@@ -1,4 +1,4 @@
-"""`cw-snapshot restore`: bring a job back."""
+"""`cw-snapshot restore`: resume a job from a snapshot."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def _print_plan(report: RestoreReport) -> None:
 
 
 def print_decisions(facts: Mapping[str, Any], indent: str = "  ") -> None:
-    """Warnings, and what will be done with files of the job, of one tree."""
+    """Print one tree's warnings and what will happen to its files."""
     if "owner" in facts:  # older agents don't say
         uids = ", ".join(map(str, facts["uids"]))
         click.echo(f"{indent}{'owner':<12} uid {facts['owner']}; processes run as uid {uids}")
@@ -86,7 +86,7 @@ def print_decisions(facts: Mapping[str, Any], indent: str = "  ") -> None:
 
 
 def tree_text(tree: Mapping[str, Any]) -> str:
-    """Where a tree of a job on several nodes goes, and which addresses are others there."""
+    """Where a tree of a job on several nodes goes, and which addresses change."""
     moved = ", ".join(f"{old} -> {new}" for old, new in tree["addresses"].items() if old != new)
     return f"tree {tree['tree']}: {tree['from']} -> {tree['to']}" + (f" ({moved})" if moved else "")
 
@@ -120,16 +120,16 @@ def _print_report(report: RestoreReport) -> None:
     "--files",
     type=FilesPolicy(),
     metavar="rewind|keep|redirect DIR",
-    help="What to do with writable files that have changed: cut back (the tail is saved beside the "
-    "file), keep as they are, or give the job copies in DIR. Without it they are a refusal.",
+    help="What to do with writable files that have changed: truncate (the tail is saved beside the "
+    "file), keep as they are, or give the job copies in DIR. Without it the restore is refused.",
 )
-@click.option("--plan", is_flag=True, help="Only tell what would happen.")
+@click.option("--plan", is_flag=True, help="Only show what would happen.")
 @click.option("--nodes", type=NodeNames(), metavar="A,B", help="Restore on these nodes of the cluster.")
 @click.option(
     "--assume-dead",
     multiple=True,
     metavar="NODE",
-    help="The job does not run on this node, which can't be asked; may be repeated.",
+    help="Assume that the job is not running on this unreachable node; may be repeated.",
 )
 @click.argument("snapshot", metavar="SNAP")
 def restore_command(
@@ -140,18 +140,18 @@ def restore_command(
     assume_dead: tuple[str, ...],
     snapshot: str,
 ) -> None:
-    """Bring a job back from SNAP, at exactly the step where it was.
+    """Resume a job from SNAP at exactly the same step.
 
-    SNAP is an id or a unique beginning of one, a name, or latest:JOB. The job keeps its id. Files
-    opened for appending keep their later lines; every other file must be what it was.
+    SNAP is an id or a unique prefix of one, a name, or latest:JOB. The job keeps its id. Files opened for
+    appending keep their later lines; every other file must be unchanged.
     """
     policy, folder = files or (FilePolicy.REFUSE, None)
     if nodes is None and assume_dead:
-        raise UsageError(what="--assume-dead is about the nodes of a cluster; give --nodes too")
+        raise UsageError(what="--assume-dead applies to the nodes of a cluster; give --nodes too")
     store, repository = context.store(), context.repository()
     ref = repository.find(snapshot)
     if ref in bad_snapshots(repository, ref.job):
-        note(f"warning: {ref.snapshot} is marked as damaged; `cw-snapshot verify` tells what is wrong")
+        note(f"warning: {ref.snapshot} is marked as damaged; `cw-snapshot verify` shows what is wrong")
     request, site = RestoreRequest(ref, policy, folder, assume_dead), site_on(nodes, store, context.settings)
     with Display() as display:
         report = restore(request, site, repository, display, plan_only=plan)

@@ -1,4 +1,4 @@
-"""`cw-snapshot resume-or-run`: go on where a job was, or start it."""
+"""`cw-snapshot resume-or-run`: resume a job, or start it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.files.rules import FilePolicy
 
 _LAST_WORDS_SECONDS = 5.0
-"""For what a job has printed before its end."""
+"""Time allowed for printing a job's last output."""
 
 
 @command(
@@ -37,7 +37,7 @@ _LAST_WORDS_SECONDS = 5.0
     ExitCode.AGAIN,
     meanings={
         ExitCode.OK: "the job ended with status 0; any other status of the job is passed on",
-        ExitCode.REFUSED: "it runs already, or its snapshots can't be restored here; nothing was started",
+        ExitCode.REFUSED: "already running, or its snapshots can't be restored here; nothing was started",
         ExitCode.ABORTED: "interrupted; if the job ran by then, it runs on",
         ExitCode.NOT_FOUND: "there is no repository; nothing was started",
         ExitCode.AGAIN: "the job was saved and ended, by --on-signal or a `take --stop`; start it again",
@@ -62,9 +62,9 @@ _LAST_WORDS_SECONDS = 5.0
     "--requeue",
     "queue_again",
     is_flag=True,
-    help="In a batch job of Slurm: when the job was saved and ended, have Slurm queue it again.",
+    help="In a Slurm batch job: requeue it after the job was saved and stopped.",
 )
-@click.option("--detach", is_flag=True, help="Don't wait for the job's end.")
+@click.option("--detach", is_flag=True, help="Don't wait for the job to end.")
 def resume_or_run_command(
     context: Context,
     request: StartRequest,
@@ -76,12 +76,12 @@ def resume_or_run_command(
     queue_again: bool,
     detach: bool,
 ) -> int:
-    """Restore the newest good snapshot of the job; where there is none, start CMD. Then wait for its end, and
-    print what it prints. SIGTERM is passed on to the job.
+    """Restore the job's newest good snapshot, or start CMD if there is none. Then print the job's output
+    until it ends. SIGTERM is forwarded to the job.
 
-    This one line makes a job survive being queued again, on the same machine or another one with the same
-    files. A snapshot that can't be restored is marked, and the next older one is tried. While the store does
-    not answer nothing is started: queue the job again later.
+    This one line makes a job survive being requeued, on the same machine or another one with the same files.
+    A snapshot that can't be restored is marked, and the next older one is tried. While the store does not
+    answer nothing is started: queue the job again later.
 
     \b
     cw-snapshot resume-or-run --job-id llama -- torchrun --nproc-per-node 8 train.py
@@ -99,7 +99,7 @@ def resume_or_run_command(
     found = job.describe()
     if done.snapshot and found["command"] != list(request.command):
         was = shlex.join(found["command"])
-        note(f"note: the job is still `{was}`; another command is for a start from the beginning")
+        note(f"note: the job is still `{was}`; a new command is only for a start from the beginning")
     goes = f"goes on from {done.snapshot}" if done.snapshot else "starts from the beginning"
     context.emit(
         "resume-or-run",
@@ -140,8 +140,8 @@ def _print_output(context: Context, job: str, begin: int | None) -> None:
 
 
 def _stand_for(job: Supervised, notice: Notice | None) -> int | None:
-    """Wait for the job as if we were it; returns its status, or 75 when it was saved. None: we were
-    interrupted, and it runs on."""
+    """Wait on the job's behalf. Returns its status, 75 if it was saved, or None if we were interrupted and it
+    keeps running."""
     try:
         with interruptible():
             if notice:
@@ -154,13 +154,13 @@ def _stand_for(job: Supervised, notice: Notice | None) -> int | None:
             raise
     if cause != "SIGTERM":
         return None
-    note("SIGTERM: the job is told to end")
+    note("SIGTERM: asking the job to exit")
     job.end()
     return job.wait()
 
 
 def _save(job: Supervised, notice: Notice) -> bool:
-    """Wait for the notice, then take the job and end it. False when it has ended before, or goes on."""
+    """Wait for the notice, then take the job and end it. False when it ended first or keeps running."""
     if not notice.wait(job.runs, job.expected):
         return False
     try:
@@ -170,5 +170,5 @@ def _save(job: Supervised, notice: Notice) -> bool:
         if signal_behind(error):
             raise
         return False
-    note(f"saved as {snapshot}; run the same command again to go on")
+    note(f"saved as {snapshot}; run the same command again to resume")
     return True

@@ -27,7 +27,7 @@ from cw_snapshot.errors import ExitCode, UsageError
 )
 @settings_options()
 @start_options
-@click.option("--interface", help="With --nodes: that the job uses on each of them.")
+@click.option("--interface", help="With --nodes: the network interface that the job uses on each node.")
 @click.option(
     "--allow-io-uring",
     is_flag=True,
@@ -44,9 +44,9 @@ def run_command(
 ) -> int:
     """Start CMD as a job, in the background, in its own pid, mount and ipc namespaces.
 
-    Its code is not changed. It finds MASTER_ADDR, MASTER_PORT, NNODES and NODE_RANK in its
-    environment, and torchrun its PET_ variables. Its output goes to a file: see `cw-snapshot logs`.
-    io_uring seems not to exist for it, so that libraries use epoll instead.
+    Its code is not changed. It finds MASTER_ADDR, MASTER_PORT, NNODES and NODE_RANK in its environment, and
+    torchrun its PET_ variables. Its output goes to a file: see `cw-snapshot logs`. io_uring is hidden from
+    it, so that libraries use epoll instead.
 
     \b
     cw-snapshot run --job-id llama -- torchrun --nproc-per-node 8 train.py

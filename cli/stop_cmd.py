@@ -29,7 +29,7 @@ from cw_snapshot.errors import ExitCode, UsageError
     "--assume-dead",
     multiple=True,
     metavar="NODE",
-    help="The job does not run on this node of the cluster, which can't be asked; may be repeated.",
+    help="Assume that the job is not running on this unreachable node; may be repeated.",
 )
 @click.argument("job")
 def stop_command(context: Context, grace: str | None, assume_dead: tuple[str, ...], job: str) -> None:
@@ -55,6 +55,6 @@ def stop_command(context: Context, grace: str | None, assume_dead: tuple[str, ..
             context.emit("stop", document, lambda: click.echo(f"{job} has ended on {on}"))
             return
     if assume_dead:
-        raise UsageError(what=f"--assume-dead is about nodes of a cluster; {job} runs on none")
+        raise UsageError(what=f"--assume-dead applies to nodes of a cluster; {job} runs on none")
     view = stop(store, job, limit)
     context.emit("stop", to_json(view), lambda: click.echo(f"{job} {view.describe()}"))

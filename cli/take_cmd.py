@@ -59,16 +59,18 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
 )
 @settings_options("repository", "max_pause", "threads", "limit_memory", "compression")
 @click.option(
-    "--pid", type=click.IntRange(min=1), help="Take the tree below this process, which we did not start."
+    "--pid",
+    type=click.IntRange(min=1),
+    help="Take the tree below this process, which cw-snapshot did not start.",
 )
 @notice_options("Wait for this signal, such as USR1, and only then take.")
 @click.option("--stop", "stop_job", is_flag=True, help="Kill the job once its snapshot is durable.")
 @click.option("--name", help="A name for the snapshot.")
-@click.option("--plan", is_flag=True, help="Only tell what a take would find and cost.")
+@click.option("--plan", is_flag=True, help="Only show what a take would find and cost.")
 @click.option(
     "--collapse",
     is_flag=True,
-    help="First make huge pages of the job's small ones: seconds of one core per GiB, a shorter pause.",
+    help="First collapse small pages into huge pages. Shortens the pause; costs seconds of CPU per GiB.",
 )
 @click.option(
     "--gpu", is_flag=True, help="The job may use NVIDIA GPUs. Not yet tried on a real one; see docs/gpu.md."
@@ -76,7 +78,7 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
 @click.option(
     "--force",
     is_flag=True,
-    help="Try although preflight refuses, but for what would stop this command or the machine.",
+    help="Override preflight refusals, unless the take would stop this command or the machine.",
 )
 @click.argument("job", required=False)
 def take_command(
@@ -94,12 +96,11 @@ def take_command(
 ) -> int:
     """Take a snapshot of JOB while it runs.
 
-    The job pauses for milliseconds; its memory is then read from a copy-on-write shadow while it
-    goes on, and stored in the repository. With --pid, JOB is the name that the tree gets; without
-    it that is pid-PID.
+    The job pauses for milliseconds; its memory is then read from a copy-on-write shadow while it runs, and
+    stored in the repository. With --pid, JOB names the tree (default: pid-PID).
 
-    With --on-signal the command waits until its node is about to be taken away, and tells before whether
-    a snapshot fits into the grace.
+    With --on-signal the command waits until its node is about to be taken away. It reports in advance whether
+    a snapshot fits the grace period.
 
     \b
     cw-snapshot take llama
@@ -113,7 +114,7 @@ def take_command(
     if pid is not None:
         for view in readable(store.names(), store.find, note):
             if view.state is JobState.RUNNING and view.record.init == pid:  # which `ps` shows
-                raise UsageError(what=f"process {pid} is of job {view.record.id}; take that by its name")
+                raise UsageError(what=f"process {pid} belongs to job {view.record.id}; take that by its name")
     elif not job:
         raise UsageError(what="name a job, or a process with --pid")
     request = TakeRequest(

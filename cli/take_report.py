@@ -1,4 +1,4 @@
-"""How `take` tells what it expects and what came of it."""
+"""Print the predictions and results of `take`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.cost.predict import JobFacts, PauseParts, Prediction
 from cw_snapshot.snapshot.findings import together
 
 _LEAST_SHOWN = 50e-6
-"""Seconds of a part of the pause that are worth a line."""
+"""Parts of the pause shorter than this many seconds get no line."""
 
 
 def seconds_text(seconds: float) -> str:
@@ -40,7 +40,7 @@ def _part_texts(facts: JobFacts, parts: PauseParts) -> Iterator[tuple[float, str
     yield parts.shared, f"{size_text(facts.shared_bytes)} shared memory, copied"
     yield parts.carried, f"{size_text(facts.carried_bytes)} of files in memory, copied"
     yield parts.gpus, f"{size_text(facts.gpu_bytes)} of GPU memory, to the host and back"
-    yield parts.reserved, f"a look at each page of {size_text(facts.reserved_bytes)} (kernel before 6.7)"
+    yield parts.reserved, f"a scan of each page of {size_text(facts.reserved_bytes)} (kernel before 6.7)"
 
 
 def plan_lines(p: Prediction) -> Iterator[str]:
@@ -49,7 +49,7 @@ def plan_lines(p: Prediction) -> Iterator[str]:
     known = f"machine factor {p.pace.factor:.2f}, {p.pace.page_seconds * 1e9:.0f} ns a page"
     source = "measured" if p.pace.measured else "assumed"
     yield f"pause         about {seconds_text(p.pause_seconds)} ({known}, {source})"
-    yield f"              the job keeps the processors busy to {facts.busy:.0%}"
+    yield f"              the job keeps the CPUs {facts.busy:.0%} busy"
     for seconds, text in _part_texts(facts, p.parts):
         if seconds >= _LEAST_SHOWN:
             yield f"  {_fine(seconds):>10}  {text}"
@@ -89,7 +89,7 @@ def collapse_lines(c: Collapsing, *, planned: bool) -> Iterator[str]:
 
 
 def compared_lines(compared: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
-    """Predicted and actual, one line each; of any version of the record."""
+    """Predicted and actual, one line each. Accepts any version of the record."""
     texts = {
         "pause_seconds": ("pause", seconds_text),
         "durable_seconds": ("durable after", seconds_text),
@@ -132,7 +132,7 @@ def print_tree_plan(report: TreeReport) -> None:
 
 
 def _print_nodes_plan(plan: TakePlan) -> None:
-    """A line for each node: with their parts, the plans of many would be pages."""
+    """Print one line per node: full plans for many nodes would fill pages."""
     nodes = "1 node" if len(plan.nodes) == 1 else f"{len(plan.nodes)} nodes"
     click.echo(f"job           {plan.job} on {nodes}")
     click.echo(f"pause         about {seconds_text(plan.pause_seconds)}, until the slowest node is done")
@@ -152,7 +152,7 @@ def _print_nodes_plan(plan: TakePlan) -> None:
 
 
 def gpu_lines(times: Mapping[str, float]) -> Iterator[str]:
-    """Of what the pause was, where GPU memory went to the host and back."""
+    """Break down a pause in which GPU memory moved to the host and back."""
     if "held" in times:
         marks = [0.0, *(times[name] for name in ("locked", "held", "shadowed", "went"))]
         parts = ("to lock the GPUs", "for their memory to the host", "frozen", "for it to go back")

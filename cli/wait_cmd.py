@@ -31,7 +31,7 @@ class NothingToWaitForError(CwError):
         ExitCode.OK: "the job ended with status 0, or the operation succeeded; any other status of the job "
         "or operation is passed on",
         ExitCode.REFUSED: "the command of the operation runs on another machine",
-        ExitCode.ABORTED: "interrupted, job or operation runs on; or the command of the operation has died",
+        ExitCode.ABORTED: "interrupted (the job or operation runs on), or the operation's command died",
         ExitCode.NOT_FOUND: "no such job or operation",
     },
 )
@@ -40,11 +40,11 @@ class NothingToWaitForError(CwError):
 def wait_command(context: Context, what: str) -> int:
     """Wait until a job or an operation has ended.
 
-    Of a job, exit with its status, 128 + N when signal N ended it; on several nodes with the largest of
-    its trees. A job that was killed together with its init has no status; the exit code is then 1.
+    For a job, exit with its status, or 128 + N if signal N killed it. On several nodes, the highest status
+    counts. A job that was killed together with its init has no status; the exit code is then 1.
 
-    Of a take or restore, exit as its command does. OP is the id of an operation or a unique beginning of
-    one, `latest`, or `latest:JOB`. A name that is both means the job.
+    For a take or restore, exit as its command does. OP is the id of an operation or a unique prefix of one,
+    `latest`, or `latest:JOB`. A name that is both means the job.
     """
     store = context.store()
     with suppress(JobNotFoundError, BadIdentityError):
@@ -65,7 +65,7 @@ def _operation(context: Context, wanted: str) -> int:
     try:
         folder = find_operation(context.settings.state_dir, wanted)
     except OperationNotFoundError as error:
-        if len(error.evidence) > 1 and "begin so" in error.message:
+        if error.ambiguous:
             raise
         raise NothingToWaitForError(wanted=wanted, evidence=error.evidence) from error
     record = abort.wait(folder)

@@ -92,7 +92,7 @@ def requeue(environment: Mapping[str, str]) -> str | None:
     """Ask Slurm to requeue the batch job we run in; returns the error, if any."""
     job = _number(environment)
     if job is None:
-        return "this is no job of Slurm"
+        return "this is not a Slurm job"
     try:
         done = subprocess.run(
             ["scontrol", "requeue", job], capture_output=True, text=True, timeout=_ANSWER_SECONDS, check=False

@@ -292,7 +292,7 @@ def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
         return {}
     if not isinstance(values, dict):
         raise SettingsError(
-            evidence=[f"{path}: is no mapping: each line is NAME: VALUE, with a space after the colon"]
+            evidence=[f"{path}: is not a mapping: each line is NAME: VALUE, with a space after the colon"]
         )
     lines = lines_of(root)
     return {str(name): (value, f"{path}:{lines.get(name, 1)}") for name, value in values.items()}

@@ -44,7 +44,7 @@ def read_yaml(text: str) -> tuple[yaml.Node | None, Any]:
     """
     try:
         root = yaml.compose(text, Loader=_Loader)
-        repeated = [(line, place, "is there twice") for line, place in _repeated(root)]
+        repeated = [(line, place, "appears twice") for line, place in _repeated(root)]
         value = yaml.load(text, Loader=_Loader)  # noqa: S506
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)

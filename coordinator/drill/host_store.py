@@ -1,7 +1,6 @@
-"""A store that is spoken to from the network namespace in which the command was started.
+"""Access a store from the network namespace in which the command started.
 
-Namespaces of the network belong to threads. The threads that speak with the store are started before the
-others leave, and stay.
+Network namespaces are per thread. The store's threads start before the others leave, and stay behind.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ _CLONE_NEWNET = 0x40000000
 
 
 def leave_network() -> None:
-    """Put this thread, and the threads and processes that it starts from now on, into a new network
-    namespace, in which there is nothing.
+    """Put this thread, and the threads and processes that it starts from now on, into a new, empty network
+    namespace.
 
     :raises OSError: it is not allowed.
     """
@@ -35,15 +34,15 @@ def leave_network() -> None:
 
 
 class OutsideBackend(Backend):
-    """Does what another backend does, in threads that are started now.
+    """Delegates to another backend, in threads that start immediately.
 
-    :param threads: so many calls at the same time; more wait.
+    :param threads: maximum concurrent calls; further calls wait.
     """
 
     def __init__(self, inner: Backend, threads: int) -> None:
         self._inner = inner
         self._pool = ThreadPoolExecutor(threads, thread_name_prefix="store")
-        # A pool starts its threads when it needs them, from whoever calls.
+        # A pool starts its threads lazily, from the calling thread.
         everybody = threading.Barrier(threads + 1)
         for _ in range(threads):
             self._pool.submit(everybody.wait)

@@ -1,4 +1,4 @@
-"""A view of this machine in which everything can be read, and nothing that is written stays.
+"""A view of this machine in which everything is readable and no write persists.
 
 Inside a mount namespace of its own (the caller makes it) every file system gets an overlay whose upper layer
 is in memory. File systems that can't have one can only be read.
@@ -43,7 +43,7 @@ _KERNELS_OWN = frozenset(
         "tracefs",
     ]
 )
-"""Types of file systems that hold no files of anybody."""
+"""File system types that hold no user files."""
 _LEFT_ALONE = ("/dev", "/proc", "/sys")
 _SHARED_MEMORY = Path("/dev/shm")
 _MS_RDONLY, _MS_REMOUNT, _MS_BIND = 1, 32, 4096
@@ -76,7 +76,7 @@ class Mount:
 
 
 def parse_mounts(text: str) -> list[Mount]:
-    """The mounts that can be seen: of several at one point the last."""
+    """The visible mounts: the last one at each mount point."""
     found: dict[str, Mount] = {}
     for line in text.splitlines():
         before, _, after = line.partition(" - ")
@@ -128,13 +128,13 @@ def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, Cover]:
         for path, source in kept.items():
             _mount(source, str(path), None, _MS_BIND)
         _mount("tmpfs", str(_SHARED_MEMORY), "tmpfs", 0, "mode=1777")
-        # The layers hold it; its name would be in the way of whoever removes the folder.
+        # The layers keep it alive; its mount point would block removal of the folder.
         ctypes.CDLL(None).umount2(os.fsencode(upper), _MNT_DETACH)
     return covers
 
 
 def empty_folders(folders: Iterable[Path]) -> None:
-    """Let folders be there and empty, for this process and its children."""
+    """Make folders exist and appear empty to this process and its children."""
     for folder in folders:
         folder.mkdir(parents=True, exist_ok=True)
         _mount("tmpfs", str(folder), "tmpfs", 0, "mode=755")

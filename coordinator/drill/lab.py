@@ -1,4 +1,4 @@
-"""A drill of a job on several nodes: they are played by a lab, inside the drill's isolation."""
+"""Drill a multi-node job on a lab inside the drill's isolation."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _KEY_BYTES = 32
 class NoDrillLabError(CwError):
     """The lab for the drill did not come up.
 
-    Fix: see what it says; `cw-snapshot lab up` has to work on this machine.
+    Fix: see its output; `cw-snapshot lab up` has to work on this machine.
     """
 
     exit_code = ExitCode.REFUSED
@@ -42,7 +42,7 @@ class NoDrillLabError(CwError):
 def local_copy(repository: Repository, commit: Commit, folder: Path, settings: Settings) -> Repository:
     """The snapshot in a repository of its own, in a new folder, with a key that nobody will know.
 
-    The nodes of the drill have no way to the store.
+    The drill's nodes can't reach the store.
     """
     key = KeyFile(secrets.token_bytes(_KEY_BYTES), "the drill's own")
     target = Repository.init(open_backend(folder, create=True), keys=[key])
@@ -61,7 +61,7 @@ def local_copy(repository: Repository, commit: Commit, folder: Path, settings: S
 def restore_on_lab(
     commit: Commit, repository: Repository, settings: Settings
 ) -> tuple[list[JobStore], list[str]]:
-    """Restore a job on as many nodes of a new lab as it had trees. Only where nothing of it can get out.
+    """Restore a job on a new lab with one node per tree. Call only in isolation.
 
     :param settings: name the repository as the nodes reach it.
     :returns: the records of its trees, and files that had to be used as they are now.
@@ -82,7 +82,7 @@ def restore_on_lab(
 
 
 def restore_anyhow(commit: Commit, site: Site, repository: Repository, progress: Progress) -> list[str]:
-    """Cut files back where that is possible, else use them as they are; returns what was said of those."""
+    """Truncate files where possible, else use them as they are. Returns the messages about the latter."""
     changed: list[str] = []
     for files in (FilePolicy.REWIND, FilePolicy.KEEP):
         try:

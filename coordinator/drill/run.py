@@ -1,13 +1,13 @@
 """A drill: a snapshot is restored where it can harm nothing, runs for a while, and is thrown away.
 
-The command begins itself anew in namespaces of pids and mounts, so that its end ends everything. Inside:
+The command re-executes itself in new pid and mount namespaces, so its exit kills everything. Inside:
 
     files     nothing that is written stays, shared memory is empty (:mod:`isolation`)
-    store     threads that stay outside speak with it (:mod:`outside`)
+    store     threads that stay outside access it (:mod:`host_store`)
     network   a new namespace with nothing but the addresses that the job had
-    nodes     several are played by a lab in there (:mod:`drill_lab`)
+    nodes     several are simulated by a lab in there (:mod:`lab`)
     restore   the usual one, with a state directory of its own
-    watch     does every rank use its processor? (:mod:`drill_watch`)
+    watch     does every rank use CPU time? (:mod:`watch`)
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ from cw_snapshot.storage.repository import Repository
 
 _MIB = 1 << 20
 _SHARE = 0.8
-"""Of the memory that is left: the job itself may go on, and grow."""
+"""A share of the available memory: the original job may still run and grow."""
 _STORE_THREADS = 4
-"""Beside those that read pages."""
+"""Threads in addition to those that read pages."""
 _KEPT = timedelta(days=7)
 """Logs of a drill that failed."""
 _NOWHERE = ("127.", "0.0.0.0", "::", "?")  # noqa: S104
-"""How addresses begin that every namespace has, or none."""
+"""Prefixes of addresses that every namespace has, or none has."""
 
 
 class NoRoomForDrillError(CwError):
@@ -65,7 +65,7 @@ class NoRoomForDrillError(CwError):
 
 
 class NoProgressError(CwError):
-    """{snapshot} was restored, but the job does not go on as it should.
+    """{snapshot} was restored, but the job does not make progress.
 
     Fix: see what the job printed in {folder}; a job that needs the network outside can't pass a drill.
     """
@@ -91,7 +91,7 @@ def die_first(pids: Iterable[int]) -> None:
 
 
 def isolated_command(words: Sequence[str]) -> list[str]:
-    """The words that run a command where it can be the first process, and its end the end of all others."""
+    """The argv that runs a command as pid 1, so that its exit kills all other processes."""
     options = ["--mount", "--propagation=private", "--pid", "--mount-proc", "--fork", "--kill-child"]
     return ["unshare", *options, "--", *words]
 
@@ -152,7 +152,7 @@ def _restore_here(
 
 
 def _forget_old(drills: Path) -> None:
-    """What drills that failed have left, when nobody looked at it for long."""
+    """Remove old leftovers of failed drills."""
     with suppress(OSError):
         for folder in drills.iterdir():
             if time.time() - folder.stat().st_mtime > _KEPT.total_seconds():
@@ -160,6 +160,6 @@ def _forget_old(drills: Path) -> None:
 
 
 def _addresses(sockets: Sequence[Mapping[str, Any]]) -> set[str]:
-    """Those that the job had on the network."""
+    """The job's network addresses."""
     found = {s["local"].rpartition(":")[0] for s in sockets if s["kind"] in ("tcp", "udp")}
     return {address for address in found if address and not address.startswith(_NOWHERE)}

@@ -1,4 +1,4 @@
-"""Whether a restored job goes on: every rank uses its processor, and nothing has ended in failure."""
+"""Check that a restored job makes progress: every rank uses CPU time, and nothing has failed."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ class Rank:
 
 @dataclass(slots=True)
 class DrillReport:
-    """What a drill has to tell."""
+    """The result of a drill."""
 
     job: str
     snapshot: str
     restore_seconds: float = 0.0
     watched_seconds: float = 0.0
     ended: str = ""
-    """How the job ended while it was watched; empty: it went on."""
+    """How the job ended while it was watched; empty if it kept running."""
     ranks: list[Rank] = field(default_factory=list)
     output_bytes: int = 0
     """What it printed into its logs."""
@@ -43,7 +43,7 @@ class DrillReport:
     """Files whose content at the snapshot is lost. The drill used them as they are now; a restore asks what
     to do (`--files`)."""
     read_only: list[str] = field(default_factory=list)
-    """File systems that could only be protected by forbidding to write there."""
+    """File systems that could only be protected by making them read-only."""
     problems: list[str] = field(default_factory=list)
 
     def to_json(self) -> dict[str, Any]:
@@ -51,7 +51,7 @@ class DrillReport:
 
 
 def watch(report: DrillReport, stores: Sequence[JobStore], run_for: timedelta) -> None:
-    """Look at a job for a while, and write into the report what it did.
+    """Watch a job for a while and record its activity in the report.
 
     :param stores: one for each of its trees.
     """
@@ -81,19 +81,18 @@ def watch(report: DrillReport, stores: Sequence[JobStore], run_for: timedelta) -
         if used <= 0:
             name = "the job" if rank is None else f"rank {rank}"
             pids = ", ".join(str(m.ns_pid) for m in processes)
-            report.problems.append(f"{name} (pid {pids}) used no processor time")
+            report.problems.append(f"{name} (pid {pids}) used no CPU time")
 
 
 def _ended(job: str, stores: Sequence[JobStore]) -> list[JobView]:
-    """The trees that run no more."""
+    """The trees that have ended."""
     return [view for store in stores if not (view := store.find(job)).runs]
 
 
 def ranks_of(
     members: Sequence[Member], rank_of: Callable[[Member], int | None]
 ) -> dict[int | None, list[Member]]:
-    """The processes of each rank: all that have its number in their environment. Without any there is one
-    group of all."""
+    """Group processes by the rank in their environment. Without ranks, all form one group."""
     found: dict[int | None, list[Member]] = {}
     for member in members:
         found.setdefault(rank_of(member), []).append(member)

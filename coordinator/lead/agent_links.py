@@ -23,8 +23,7 @@ from cw_snapshot.storage.interfaces import ChunkBroker
 
 
 class NodeLinks(Links):
-    """Streams to all nodes of an operation, by the names that the barrier has for them: a node that has
-    several trees of the job gets a stream for each. Claims of chunks are answered as they come."""
+    """Streams to an operation's nodes, one per tree, by member name. Chunk claims are answered on arrival."""
 
     def __init__(
         self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin], broker: ChunkBroker
@@ -37,15 +36,15 @@ class NodeLinks(Links):
         wait_for(self._start(clients, begins))
 
     def tell(self, phase: Phase) -> None:
-        """A phase, to every node."""
+        """Send a phase to every node."""
         self._send(wire.ToNode(command=wire.Command(epoch=self.epoch, phase=phase.value)))
 
     def finish(self, *, durable: bool) -> None:
-        """The end in good order, to every node."""
+        """End the operation normally on every node."""
         self._send(wire.ToNode(finish=wire.Finish(durable=durable)))
 
     def close(self) -> None:
-        """No more is said; a node that has not finished lets its tree go."""
+        """Stop sending. A node that has not finished undoes its part."""
         self._send(None)
 
     def _send(self, message: wire.ToNode | None) -> None:

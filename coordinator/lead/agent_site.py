@@ -179,7 +179,7 @@ class AgentSite(Site):
             t: self.nodes[t] for t, member in enumerate(member_names(self.nodes)) if member in done.silent
         }
         return [
-            f"the tree on {node} may still run, and goes on without the others: {why}. "
+            f"the tree on {node} may still run, and continues without the others: {why}. "
             f"`cw-snapshot stop {job}` ends it"
             for node, why in self._kill(job, self._job(job).incarnation, silent).items()
         ]
@@ -205,8 +205,8 @@ class AgentSite(Site):
                 awake = aside.submit(refuse_if_running, job, needed, cluster, request.assume_dead, name)
 
                 def confirm() -> None:
-                    # Another machine may have begun when we did. By now each of us is known to its nodes,
-                    # so at least one finds the other.
+                    # Another machine may have started at the same time. By now both restores are known to
+                    # their nodes, so at least one finds the other.
                     refuse_if_running(job, [], awake.result(), operation=name)
 
                 incarnation = max(commit.incarnation, known.incarnation if known else 0) + 1

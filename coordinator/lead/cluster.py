@@ -27,13 +27,13 @@ from cw_snapshot.storage.given_path import given_path
 SCHEMA = "cw-snapshot/cluster/1"
 _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s:/]+):\d{1,5}")
 CALL = timedelta(seconds=10)
-"""For a call that an agent answers at once."""
+"""Timeout for calls that an agent answers immediately."""
 
 
 class ClusterFileError(CwError):
     """The cluster file {path} can't be used: {why}
 
-    Fix: `cw-snapshot lab up` writes one for a lab; docs/nodes.md tells its form.
+    Fix: `cw-snapshot lab up` writes one for a lab; docs/nodes.md describes the format.
     """
 
     exit_code = ExitCode.USAGE
@@ -42,7 +42,7 @@ class ClusterFileError(CwError):
 class NoClusterError(CwError):
     """No cluster was named.
 
-    Fix: set CW_SNAPSHOT_CLUSTER to a cluster file; `cw-snapshot lab up` prints that of a lab.
+    Fix: set CW_SNAPSHOT_CLUSTER to a cluster file; `cw-snapshot lab up` prints a lab's.
     """
 
     exit_code = ExitCode.USAGE
@@ -60,7 +60,7 @@ class NodeUnknownError(CwError):
 class NodeUnreachableError(CwError):
     """The agent of node {node} at {address} does not answer: {why}
 
-    Fix: is it up, and the network to it? `cw-snapshot agent` must run there.
+    Fix: check the node and the network to it. `cw-snapshot agent` must be running there.
     """
 
     exit_code = ExitCode.ABORTED
@@ -68,7 +68,7 @@ class NodeUnreachableError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """Where the agents are, and who we are for them."""
+    """The agents' addresses and our TLS identity."""
 
     nodes: Mapping[str, str]
     """Name of each node, and HOST:PORT of its agent."""
@@ -76,7 +76,7 @@ class Cluster:
 
     @classmethod
     def load(cls, path: Path) -> Cluster:
-        """:raises ClusterFileError: it is none."""
+        """:raises ClusterFileError: it is not a valid cluster file."""
         try:
             check_file(path)
             data: dict[str, Any] = json.loads(path.read_text())
@@ -95,7 +95,7 @@ class Cluster:
         return cls(nodes, identity)
 
     def only(self, nodes: Iterable[str]) -> Cluster:
-        """Some of its nodes; those that it does not have are left out."""
+        """A subset of the cluster. Unknown nodes are ignored."""
         return replace(self, nodes={node: self.nodes[node] for node in nodes if node in self.nodes})
 
     def address(self, node: str) -> str:
@@ -122,14 +122,14 @@ class AgentClient:
     def __init__(self, node: str, address: str, credentials: grpc.ChannelCredentials) -> None:
         self.node = node
         self.address = address
-        # The certificate must be the node's, not just anybody's of the same authority.
+        # The certificate must be this node's, not just any from the same authority.
         name = ("grpc.ssl_target_name_override", node)
-        # https_proxy is set for the way out of the cluster; gRPC would send calls to agents there too.
+        # https_proxy is set for traffic leaving the cluster; gRPC would send calls to agents there too.
         options = [*service.KEEPALIVE, name, ("grpc.enable_http_proxy", 0)]
         self.channel = wait_for(_channel(address, credentials, options))
 
     def describe(self, job: str = "", limit: timedelta = CALL) -> wire.NodeFacts:
-        """:param job: of which the node tells whether it runs there, and its newest epoch."""
+        """:param job: the node reports whether this job runs there, and its newest epoch."""
         facts: wire.NodeFacts = self._call("Describe", wire.DescribeRequest(job=job), limit)
         return facts
 
@@ -142,7 +142,7 @@ class AgentClient:
         return facts
 
     def log(self, job: str, tree: int, offset: int, tail: int | None) -> LogBlock:
-        """:param tail: from the beginning of the last so many lines; None for `offset`."""
+        """:param tail: start this many lines from the end; None to use `offset`."""
         request = wire.LogQuery(job=job, tree=tree, offset=offset, tail_lines=tail)
         found: wire.LogBlock = self._call("Log", request, CALL)
         return LogBlock(found.data, found.offset, found.ended, found.path)
@@ -154,7 +154,7 @@ class AgentClient:
         return processes
 
     def end(self, job: str, tree: int, grace: timedelta, incarnation: int = 0) -> wire.JobFacts:
-        """:param incarnation: that may be ended; 0 for whichever there is."""
+        """:param incarnation: stop only this one; 0 for any."""
         request = wire.EndRequest(
             job=job, grace_seconds=grace.total_seconds(), tree=tree, incarnation=incarnation
         )
@@ -163,7 +163,7 @@ class AgentClient:
 
     def _call(self, name: str, request: Any, limit: timedelta) -> Any:
         """:raises NodeUnreachableError: there is no answer.
-        :raises RemoteError: what went wrong over there."""
+        :raises RemoteError: the call failed on the node."""
 
         async def called() -> Any:
             return await service.call(self.channel, name)(request, timeout=limit.total_seconds())
@@ -174,8 +174,8 @@ class AgentClient:
             raise self.told(error) from error
 
     def told(self, error: grpc.RpcError) -> CwError:
-        """What a failed call says, as an error of ours."""
-        call: Any = error  # of grpc.aio: has what the call had
+        """Convert a failed call into one of our errors."""
+        call: Any = error  # grpc.aio errors carry the call's status
         details = call.details() or ""
         if call.code() is grpc.StatusCode.FAILED_PRECONDITION:
             return remote_errors.from_text(details, self.node)
@@ -183,7 +183,7 @@ class AgentClient:
 
 
 def _why(details: str) -> str:
-    """What gRPC says of a call without an answer, without the addresses and layers that it went through."""
+    """gRPC's reason for an unanswered call, without its addresses and layers."""
     return details.rpartition("remote host: ")[2] or "no reason is given"
 
 
@@ -205,7 +205,7 @@ _T = TypeVar("_T")
 
 
 def ask_all(questions: Mapping[_K, Callable[[], _T]]) -> dict[_K, _T | CwError]:
-    """Ask many at the same time, within reason; an answer or an error of each."""
+    """Run calls with bounded concurrency. Returns an answer or an error for each."""
 
     def one(question: Callable[[], _T]) -> _T | CwError:
         try:

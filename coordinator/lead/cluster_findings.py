@@ -1,6 +1,6 @@
-"""What preflight finds on one node, seen from all of them. Pure.
+"""Each node's preflight findings, judged across the cluster. Pure.
 
-For a node a connection to another tree of the job leads outside; only together they know better.
+To a single node, a connection to another tree of the job looks external.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ _OUTSIDE = "tcp-outside"
 def without_inner_connections(
     findings: Mapping[str, Findings], former: Mapping[str, str]
 ) -> dict[str, list[Mapping[str, Any]]]:
-    """Leave out connections of which both ends are in the job.
+    """Drop findings about connections with both ends in the job.
 
     :param findings: by tree.
-    :param former: addresses of earlier allocations, and where they lead: who dialled one still sees it.
+    :param former: addresses of earlier allocations, and where they lead. A socket that dialled one still
+        shows it.
     """
 
     def now(endpoint: str) -> str:

@@ -1,4 +1,4 @@
-"""Jobs that run on several nodes: how their trees stand, starting and ending them."""
+"""Start, stop and query jobs that run on several nodes."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
 
 _INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
-"""By which gloo, NCCL and TensorPipe choose among the interfaces of a node."""
+"""gloo, NCCL and TensorPipe select a network interface by these variables."""
 _ALL_NICS = "^lo,mgmt,docker,virbr"
-"""For our net plugin, which would take NCCL's one for all that there are."""
+"""For our net plugin, which would otherwise use only NCCL's interface."""
 _DEFAULT_PORT = 29400
-"""As torchrun's (torch/distributed/run.py); every job has its own namespaces of pids, not of the network."""
+"""torchrun's default (torch/distributed/run.py). Jobs have their own pid namespaces but share the network."""
 _LAST_WORD = timedelta(seconds=2)
-"""For nodes that need not answer: while one is dead, every `run` and `stop` waits for so long."""
+"""Timeout for nodes that need not answer. A dead one delays every `run` and `stop` by this much."""
 _ASK = timedelta(seconds=5)
-"""Between two questions to all nodes whether a job still runs."""
+"""How often to ask the nodes whether a job is still running."""
 
 
 class ClusterJobRunsError(CwError):
-    """Job {job} runs already, on {nodes}.
+    """Job {job} is already running on {nodes}.
 
     Fix: `cw-snapshot stop {job}` first. `cw-snapshot run --job-id OTHER` starts a new job beside it.
     """
@@ -54,15 +54,14 @@ class NodesMayRunJobError(CwError):
 class JobMayRunError(CwError):
     """Job {job} has ended on {ended}. It may still run on {silent}: no answer from there.
 
-    Fix: bring back what does not answer, and stop the job again. Name what you know to be dead with
-    --assume-dead NODE.
+    Fix: bring these nodes back and stop the job again. Name those you know are dead with --assume-dead NODE.
     """
 
     exit_code = ExitCode.ABORTED
 
 
 class NoJobInterfaceError(CwError):
-    """Node {node} has no address that a job could use, but {interfaces}.
+    """Node {node} has no address that a job could use; it has {interfaces}.
 
     Fix: give the node an address, or name an interface with `cw-snapshot run --interface`.
     """
@@ -75,9 +74,9 @@ def refuse_if_running(
 ) -> Cluster:
     """Ask the cluster whether an earlier incarnation still runs, or another one is about to.
 
-    :param nodes: on which it was. These must answer; all others are asked too, for another machine may have
-        commanded the job since.
-    :param assume_dead: need not answer. One that does is believed, whatever the user thinks of it.
+    :param nodes: where it ran. These must answer. All others are asked too, because another machine may have
+        moved the job since.
+    :param assume_dead: need not answer. If one does, its answer counts.
     :param operation: that asks.
     :return: the nodes that have answered.
     :raises ClusterJobRunsError, NodesMayRunJobError, JobIsRestoredError: it runs, may run, or will.
@@ -109,7 +108,7 @@ def _refuse_if_restored(
 def _ask_everybody(
     job: str, cluster: Cluster, needed: Collection[str]
 ) -> dict[str, wire.NodeFacts | CwError]:
-    """What every node of the cluster says of a job. Those that are not needed have less time to answer."""
+    """Ask every node about a job. Optional nodes get a shorter timeout."""
     with cluster.connect(list(cluster.nodes)) as clients:
         return ask_all(
             {
@@ -124,8 +123,7 @@ def _running_trees(answer: wire.NodeFacts | CwError) -> Sequence[int]:
 
 
 def trees_of(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | CwError]:
-    """How each tree of a job stands, or why its node does not tell. When the job was stopped, such a tree is
-    lost."""
+    """Each tree's state, or its node's error. In a stopped job, an unreachable tree counts as lost."""
     with cluster.connect([n for n in job.nodes if n in cluster.nodes or not job.stopped]) as clients:
         answers = ask_all(
             {t: partial(clients[n].job, job.id, t) for t, n in enumerate(job.nodes) if n in clients}
@@ -139,7 +137,7 @@ def trees_of(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | CwE
 def may_run(job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> bool:
     """Whether every tree of a job runs, as far as its nodes answer.
 
-    :param tell: why one does not.
+    :param tell: receives the reason when one does not.
     """
     try:
         trees = trees_of(job, cluster)
@@ -156,7 +154,7 @@ def may_run(job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> b
 
 @dataclass(slots=True)
 class StillRuns:
-    """Whether all of a job does, as often as somebody wants to know; its nodes are asked rarely."""
+    """Checks whether the whole job is running. Cheap to call often: it rarely queries the nodes."""
 
     job: ClusterJob
     cluster: Cluster
@@ -173,7 +171,7 @@ class StillRuns:
 def end(
     job: str, nodes: Sequence[str], cluster: Cluster, grace: timedelta, assume_dead: Collection[str] = ()
 ) -> list[tuple[str, wire.JobFacts]]:
-    """End every tree of a job, all at the same time, also those that another machine has commanded.
+    """Stop all trees of a job in parallel, including those that another machine started.
 
     :param nodes: where its trees are as far as we know, in their order.
     :param grace: between SIGTERM and SIGKILL.

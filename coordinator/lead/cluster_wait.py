@@ -1,4 +1,4 @@
-"""Waiting for the end of a job on several nodes."""
+"""Wait for a multi-node job to end."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ _NAMES = {
 
 @dataclass(frozen=True, slots=True)
 class EndedJob:
-    """A job of which no tree runs any more."""
+    """A job whose trees have all ended."""
 
     job: ClusterJob
     facts: Mapping[int, wire.JobFacts]
 
     @property
     def exit_code(self) -> int:
-        """The worst status of a tree; 1 when one has none, for it was killed together with its init."""
+        """The highest exit status of any tree; 1 if a tree was killed with its init and has none."""
         if any(one.state != wire.JobFacts.ENDED for one in self.facts.values()):
             return int(ExitCode.INTERNAL)
         return max((one.exit_code for one in self.facts.values()), default=0)
@@ -60,11 +60,11 @@ class EndedJob:
 def wait(
     state_dir: Path, job: ClusterJob, cluster: Cluster, tell: Callable[[str], None], poll: timedelta = _POLL
 ) -> EndedJob:
-    """Wait until no tree of a job runs, also of an incarnation that begins meanwhile.
+    """Wait until no tree of a job is running, even in an incarnation that starts meanwhile.
 
-    A node that does not answer may run it: it is waited for.
+    Also waits for unreachable nodes, which may still run the job.
 
-    :param tell: what the user should know, once for each node that does not answer.
+    :param tell: receives one notice for each unreachable node.
     """
     silent: set[str] = set()
     while True:

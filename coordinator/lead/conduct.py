@@ -1,4 +1,4 @@
-"""Leading one operation over all nodes through its phases."""
+"""Drive all nodes through the phases of one operation."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_sig
 from cw_snapshot.errors import CwError
 
 OnProgress = Callable[[str, int, int], None]
-"""Node, bytes done, bytes in all."""
+"""Node, bytes done, total bytes."""
 
 
 @dataclass(slots=True)
 class Conducted:
-    """What came of it."""
+    """The result of an operation."""
 
     barrier: Barrier
     facts: dict[Phase, dict[str, dict[str, Any]]] = field(default_factory=dict)
-    """What each node told of each phase."""
+    """What each node reported for each phase."""
     errors: dict[str, CwError] = field(default_factory=dict)
-    """What went wrong on each node, the worst of it."""
+    """The worst error on each node."""
     times: dict[str, float] = field(default_factory=dict)
-    """Seconds from the beginning until every node had done a phase."""
+    """Seconds from the start until all members had finished each phase."""
     silent: frozenset[str] = frozenset()
     """Members that have not confirmed the end of their part."""
     raised: Exception | None = None
@@ -43,12 +43,12 @@ class Conducted:
         return {phase: round(end - begin, 6) for phase, (begin, end) in zip(self.times, spans, strict=True)}
 
     def merged(self, member: str, *phases: Phase) -> Facts:
-        """What a member reported of those of these phases that it has done."""
+        """A member's merged facts from these phases, as far as it completed them."""
         return {k: v for phase in phases for k, v in self.facts.get(phase, {}).get(member, {}).items()}
 
 
 class Conductor:
-    """Tells the phases of a barrier to the nodes, and the votes of the nodes to the barrier."""
+    """Sends the barrier's phases to the nodes and passes their votes back."""
 
     def __init__(
         self,
@@ -87,11 +87,11 @@ class Conductor:
         return self.result
 
     def run(self, before: Callable[[Phase], None] = lambda _: None) -> Conducted:
-        """Until every node has said yes to everything, or the operation has ended.
+        """Run until every node has voted yes in every phase, or the operation ends early.
 
-        A signal (:mod:`signals`) is one of the ways in which it may end.
+        A signal (:mod:`signals`) can end it too.
 
-        :param before: called with each phase before it is told; what it raises ends the operation.
+        :param before: called with each phase before it is sent; an exception ends the operation.
         """
         try:
             self._run(before)
@@ -127,7 +127,7 @@ class Conductor:
             phase = following
 
     def _await(self, phase: Phase) -> Phase | None:
-        """The votes of one phase; returns what is to be told next."""
+        """Collect the votes of one phase. Returns the phase to send next."""
         limit = self._limits[phase]
         deadline = time.monotonic() + limit.total_seconds()
         while True:
@@ -167,8 +167,8 @@ class Conductor:
             self.result.errors[node] = error
 
     def settle(self, limit: timedelta) -> frozenset[str]:
-        """Wait until every node has ended its part. Returns those that have not, or not in good order:
-        how things stand there is not known."""
+        """Wait for every node to finish. Returns those that did not finish cleanly: their state is
+        unknown."""
         done = self._barrier.outcome is Outcome.DONE
         self._links.close()
         deadline = time.monotonic() + limit.total_seconds()

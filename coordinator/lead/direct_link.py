@@ -19,7 +19,7 @@ class DirectLink(Links):
         self.inbox = queue.Queue()
         self.work = work
         self.error: BaseException | None = None
-        """What the work raised, as it raised it; an error of the undoing replaces the first."""
+        """The work's original exception. An error during undo replaces it."""
         self._member = member
         self._over = False
 

@@ -1,4 +1,4 @@
-"""One error for the user out of what the nodes of a cluster reported. Pure."""
+"""Combine the errors of a cluster's nodes into one for the user. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cw_snapshot.errors import CwError, ExitCode
 
 
 class RestoreAbortedError(CwError):
-    """The restore was given up, and what had been made on each node was ended. Cause: {cause}
+    """The restore was aborted, and the partly restored trees were killed on each node. Cause: {cause}
 
     Fix: {fix}
     """
@@ -20,8 +20,8 @@ class RestoreAbortedError(CwError):
 
 
 class RestoreUnsureError(CwError):
-    """The restore failed after the job was let go, and its trees on {nodes} may run: they can't be asked.
-    All others were ended. Cause: {cause}
+    """The restore failed after the job was resumed, and its trees on {nodes} may run: those nodes are
+    unreachable. All other trees were killed. Cause: {cause}
 
     Fix: bring these nodes back, then `cw-snapshot stop {job}`; or restore with --assume-dead NODE, if you
     know that they are dead.
@@ -31,9 +31,9 @@ class RestoreUnsureError(CwError):
 
 
 def refuse_harm(done: Conducted, snapshot: str) -> None:
-    """A part of the job may be lost after the pause, and the snapshot is durable all the same.
+    """Part of the job can be lost after the pause even though the snapshot is durable.
 
-    :raises CwError: what a node told of that.
+    :raises CwError: a node reported such a loss.
     """
     if (harm := _harm(done)) is not None:
         harm.evidence.append(f"the snapshot {snapshot} is durable")
@@ -41,7 +41,7 @@ def refuse_harm(done: Conducted, snapshot: str) -> None:
 
 
 def _harm(done: Conducted) -> CwError | None:
-    """What the nodes tell of parts of the job that are lost."""
+    """The nodes' reports of lost parts of the job."""
     harm = [error for error in done.errors.values() if error.exit_code is ExitCode.HARMED]
     for other in harm[1:]:
         harm[0].evidence += [other.message, *other.evidence]
@@ -49,12 +49,12 @@ def _harm(done: Conducted) -> CwError | None:
 
 
 def of_take(done: Conducted) -> CwError:
-    """What to tell the user. The worst error of any node decides how the job stands."""
+    """The error for a failed take. The worst error on any node determines the job's state."""
     if (harm := _harm(done)) is not None:
         return harm
     barrier = done.barrier
     evidence = barrier.why[1:]
-    evidence += [f"{node}: has not said that it ended its part" for node in sorted(done.silent)]
+    evidence += [f"{node}: has not confirmed that it finished its part" for node in sorted(done.silent)]
     worst = max(done.errors.values(), key=lambda error: error.exit_code, default=None)
     if (
         worst is not None
@@ -71,7 +71,7 @@ def of_take(done: Conducted) -> CwError:
 
 
 def of_restore(job: str, done: Conducted, left: Mapping[str, str]) -> CwError:
-    """What to tell the user: a refusal as it is, anything else as what it did to the restore.
+    """The error for a failed restore: a refusal unchanged, anything else by its effect on the restore.
 
     :param left: nodes that may still run a part of it.
     """
@@ -82,7 +82,7 @@ def of_restore(job: str, done: Conducted, left: Mapping[str, str]) -> CwError:
     evidence = barrier.why[1:]
     for error in done.errors.values():
         evidence += [line for line in error.evidence if line not in evidence]
-    evidence += [f"{node}: has not said that it ended what it had made" for node in sorted(done.silent)]
+    evidence += [f"{node}: has not confirmed that it killed its tree" for node in sorted(done.silent)]
     cause = barrier.why[0] if barrier.why else "no reason is known"
     if left:
         evidence += [f"{node}: {why}" for node, why in left.items()]

@@ -1,6 +1,6 @@
-"""Where the trees of a job go at a restore, and what that makes of their addresses. Pure.
+"""Place a job's trees on nodes for a restore, and map their addresses. Pure.
 
-A tree is what is moved: it is restored as a whole on one node. A node may have several, and the trees
+A tree is the unit of placement: it is restored as a whole on one node. A node may have several, and the trees
 of one old node may go to different new ones.
 """
 
@@ -33,7 +33,7 @@ class OldTree:
     node: str
     interfaces: Interfaces
     sockets: Sequence[Mapping[str, str]]
-    """Of :func:`cw_snapshot.snapshot.describe.sockets`."""
+    """From :func:`cw_snapshot.snapshot.describe.sockets`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,10 +53,10 @@ class Placement:
 
     trees: list[Placed]
     peers: dict[str, str]
-    """Every old address, and where it leads now: to the tree of the lowest number that had it. Those of the
-    allocations before among them."""
+    """Maps every old address, including those of earlier allocations, to the lowest-numbered tree that had
+    it."""
     endpoints: dict[str, str] = field(default_factory=dict)
-    """ADDRESS:PORT, and the address now, where an old address was several trees' that were parted."""
+    """Maps ADDRESS:PORT to the new address, for trees that shared an address and are now apart."""
     former: dict[str, str] = field(default_factory=dict)
     """Every address that a node of the job ever had, and where it leads now. Those that a node of the
     job has now are left out: they mean that node."""
@@ -66,8 +66,8 @@ class Placement:
 
 
 def choose_nodes(trees: int, nodes: Sequence[str]) -> list[str]:
-    """A node for each tree, in the order of the trees. With fewer nodes than trees neighbours go
-    together; the first nodes get the more.
+    """A node for each tree, in the order of the trees. With fewer nodes than trees neighbours go together;
+    the first nodes get the extra trees.
 
     :raises PlacementError: there are more nodes than trees.
     """
@@ -88,8 +88,8 @@ def place(
 
     :param nodes: one for each tree.
     :param interfaces: of each new node.
-    :param former: `Placement.former` of the restore that made the job which was taken: it still knows
-        addresses of the allocation before, for example by its MASTER_ADDR.
+    :param former: `Placement.former` of the job's previous restore. The job still knows addresses of earlier
+        allocations, for example from MASTER_ADDR.
     :raises PlacementError: an address that the job uses has no counterpart, or two trees on one node
         would have the same port.
     """
@@ -107,7 +107,7 @@ def place(
             host, _, port = socket["local"].rpartition(":")
             if host in tree.own and tree.own[host] != peers[host]:
                 endpoints[f"{host}:{port}"] = tree.own[host]
-    # A connection that was led there by a table of the last restore still has the address that was dialled.
+    # A connection that the last restore's table redirected still shows the dialled address.
     for address, then in (former or {}).items():
         if address not in peers and then in peers:
             peers[address] = peers[then]
@@ -125,7 +125,7 @@ def place(
 
 
 def _own(old: Interfaces, new: Interfaces) -> dict[str, str]:
-    """Interfaces of the same name belong together, others in their order."""
+    """Pair interfaces by name, and the rest by order."""
     left = [name for name in new if name not in old]
     table: dict[str, str] = {}
     for name, addresses in old.items():

@@ -28,13 +28,13 @@ class TakePlan:
 
     job: str
     nodes: dict[str, dict[str, Any]] = field(default_factory=dict)
-    """By node, or tree where one has several: what `take --plan` tells of a job on one node."""
+    """The single-node `take --plan` document by node, or by tree if a node has several."""
     local: TreeReport | None = None
     """The full account, where the tree is on this machine."""
 
     @property
     def pause_seconds(self) -> float:
-        """All stand still until the slowest has its shadows."""
+        """All trees stay paused until the slowest has its shadows."""
         return max(float(node["predicted"]["pause_seconds"]) for node in self.nodes.values())
 
     @property
@@ -61,12 +61,12 @@ class TakeReport:
     snapshot: str = ""
     nodes: list[str] = field(default_factory=list)
     pause_seconds: float | None = None
-    """Of the tree that was paused longest; None with `--stop`."""
+    """The longest pause of any tree; None with `--stop`."""
     node_times: dict[str, dict[str, float]] = field(default_factory=dict)
     """By member: seconds after its own stop at which it reached each point of the pause."""
     node_facts: dict[str, Facts] = field(default_factory=dict)
     phase_ends: dict[str, float] = field(default_factory=dict)
-    """Seconds from the beginning until all members had done a phase."""
+    """Seconds from the start until all members had finished each phase."""
     phase_durations: dict[str, float] = field(default_factory=dict)
     durable_seconds: float = 0.0
     stopped_job: bool = False
@@ -76,7 +76,7 @@ class TakeReport:
 
     @property
     def findings(self) -> list[Finding]:
-        """Of all trees; in a cluster the evidence names the node."""
+        """The findings of all trees; in a cluster the evidence names the node."""
         if self.local:
             return self.local.findings
         return [

@@ -26,7 +26,7 @@ class TakeRequest:
     name: str | None = None
     force: bool = False
     collapse: bool = False
-    """Make huge pages of the job's small ones first."""
+    """First collapse the job's small pages into huge pages."""
     gpu: bool = False
     """It may use GPUs."""
     fault: Fault | None = None

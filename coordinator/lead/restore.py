@@ -25,7 +25,7 @@ from cw_snapshot.storage.repository import Repository
 
 
 class OriginalRunsError(CwError):
-    """The tree of which {snapshot} was taken still runs, as pid {pid}; both would write to the same files.
+    """The tree from which {snapshot} was taken still runs, as pid {pid}; both would write to the same files.
 
     Fix: end it first (`kill {pid}`), or take with --stop the next time.
     """
@@ -75,7 +75,7 @@ def restore(
 
 
 def _refuse_if_original_runs(commit: Commit) -> None:
-    """`take --pid` leaves no job behind that could be asked: the root itself is looked for."""
+    """`take --pid` leaves no job record, so search for the root process itself."""
     original = commit.summary.get("original")
     if original and lives(**original):
         raise OriginalRunsError(snapshot=commit.snapshot, pid=original["pid"])

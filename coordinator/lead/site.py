@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class Progress(Protocol):
-    """Shows people how far an operation is. Never called in the pause."""
+    """Displays an operation's progress. Never called in the pause."""
 
     def phase(self, name: str) -> None: ...
     def bytes_done(self, done: int, total: int) -> None: ...
@@ -49,10 +49,10 @@ class Quiet:
 
 @dataclass(frozen=True, slots=True)
 class Landing:
-    """Where and as what a snapshot comes back."""
+    """The placement and identity of a restored job."""
 
     nodes: Sequence[str]
-    """Of each tree."""
+    """The node of each tree."""
     incarnation: int
     placement: Placement | None = None
     """None outside a cluster."""
@@ -96,7 +96,7 @@ class Site(ABC):
             yield
 
     def stage(self, name: str) -> None:
-        """Show and record what begins."""
+        """Show and record the start of a stage."""
         self._progress.phase(name)
         if self.op:
             self.op.phase(name)

@@ -58,7 +58,7 @@ def plan_take(request: TakeRequest, site: Site) -> TakePlan:
 def _conductor(
     request: TakeRequest, site: Site, repository: Repository | None, index: ChunkIndex
 ) -> Conductor:
-    """Without a repository, of a plan."""
+    """Without a repository, the conductor runs a plan."""
     orders = [request.order(tree, plan_only=repository is None) for tree in range(len(site.nodes))]
     links = site.link(site.nodes, orders, repository, LocalBroker(index), gpu=request.gpu)
     barrier = Barrier(links.epoch, member_names(site.nodes), orders[0].phases)

@@ -38,14 +38,14 @@ if TYPE_CHECKING:
 class ClusterSnapshotError(CwError):
     """Snapshot {snapshot} is of a job on nodes of a cluster: {nodes}.
 
-    Fix: name the nodes that it is to run on, with --nodes.
+    Fix: name the nodes to restore it on with --nodes.
     """
 
     exit_code = ExitCode.REFUSED
 
 
 def is_of_cluster(commit: Commit) -> bool:
-    """Whether the job ran on nodes of a cluster, be it one: their agents know whether it still does."""
+    """Whether the job ran on one or more cluster nodes. Their agents know if it still does."""
     return len(commit.nodes) != 1 or bool(commit.summary.get("cluster_job"))
 
 

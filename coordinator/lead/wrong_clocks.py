@@ -1,5 +1,5 @@
-"""Telling people of clocks that disagree. The order of snapshots does not depend on them; what people make of
-times, and rules that keep one snapshot a day, do."""
+"""Warn about clock skew. It does not affect snapshot order, but it misleads readers and daily retention
+rules."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def notes_of_job(repository: Repository, job: str) -> list[str]:
 
 
 def notes_of_take(repository: Repository, job: str, snapshot: str) -> list[str]:
-    """The same of a snapshot that was just made. Raises nothing: it is durable, whatever happens now."""
+    """The notes for a new snapshot. Never raises, because the snapshot is already durable."""
     with suppress(CwError):
-        # By their ids, which is one request. Only if that is not so it matters which was the one before.
+        # Compare ids first, which costs one request. The predecessor matters only if they are out of order.
         if snapshot_time(snapshot) < max(
             snapshot_time(ref.snapshot) for ref in repository.list_snapshots(job)
         ):

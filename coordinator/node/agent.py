@@ -1,4 +1,4 @@
-"""The agent: one root daemon on a node, which does for the coordinator what concerns that node."""
+"""The agent: a root daemon that acts for the coordinator on one node."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network import old_addresses
 
 _THREADS = 32
-"""Calls that an agent answers at once; an operation takes one for its whole life."""
+"""Maximum concurrent calls. An operation occupies one until it ends."""
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
 _STATES = {
     JobState.RUNNING: wire.JobFacts.RUNNING,
@@ -66,7 +66,7 @@ class NotCoordinatorError(CwError):
 class PortTakenError(CwError):
     """The agent can't listen on {address}.
 
-    Fix: another agent may run already; `ss -tlnp` tells who listens. Or name another address.
+    Fix: check for another agent with `ss -tlnp`, or use another address.
     """
 
     exit_code = ExitCode.REFUSED
@@ -84,14 +84,14 @@ class OldEpochError(CwError):
 class NewerProtocolError(CwError):
     """The coordinator speaks protocol {wanted}, the agent on {node} (cw-snapshot {version}) only {known}.
 
-    Fix: install the same version of cw-snapshot on all nodes, and start the agents again.
+    Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
     """
 
     exit_code = ExitCode.REFUSED
 
 
 class WorkerDiedError(CwError):
-    """The process that did the operation on this node died ({how}); its guard puts the node right.
+    """The process that ran the operation on this node died ({how}); its guard repairs the node.
 
     Fix: see {log} and the guard.log beside it.
     """
@@ -110,7 +110,7 @@ class Agent:
         self._settings = settings
         self._epochs = Epochs(settings.state_dir / "epochs.json")
         self._under_way: list[wire.Begin] = []
-        """What began the operations that are not over."""
+        """The Begin messages of running operations."""
 
     def describe(self, request: wire.DescribeRequest) -> wire.NodeFacts:
         return wire.NodeFacts(
@@ -171,7 +171,7 @@ class Agent:
         return facts
 
     def forget_old_addresses(self) -> None:
-        """Delete the tables of restored jobs that have ended here: they lead everybody on this node."""
+        """Delete the tables of restored jobs that have ended here: they redirect the whole node's traffic."""
         for job in old_addresses.jobs_with_tables():
             # A job that is just being restored has a table before it has a record.
             if not any(begin.job == job for begin in self._under_way) and not self._running_trees(job):
@@ -200,7 +200,7 @@ class Agent:
     def operate(
         self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext
     ) -> Iterator[wire.FromNode]:
-        """Hand an operation to a worker of its own, and carry the messages."""
+        """Hand an operation to its own worker and relay the messages."""
         try:
             _check_caller(context)
             first = next(messages)
@@ -252,7 +252,7 @@ class Agent:
 
 
 def _how(status: int) -> str:
-    """Of subprocess."""
+    """Describe a subprocess return code."""
     return signal.Signals(-status).name if status < 0 else f"exit status {status}"
 
 
@@ -268,7 +268,7 @@ def _facts(view: JobView) -> wire.JobFacts:
 
 
 def _forward(messages: Iterator[wire.ToNode], frames: Frames) -> None:
-    """From the coordinator to the worker, until either is gone."""
+    """Relay from the coordinator to the worker until either is gone."""
     with suppress(grpc.RpcError, OSError, Exception):
         for message in messages:
             frames.send(message)
@@ -299,7 +299,7 @@ def _guarded(method: Callable[[Any], Any]) -> Callable[[Any, grpc.ServicerContex
 
 
 def serve(agent: Agent, address: str, identity: Identity, ready: Callable[[], None]) -> grpc.Server:
-    """Begin to serve; what an agent that died has left is repaired first.
+    """Repair what a dead agent left behind, then start serving.
 
     :param address: HOST:PORT.
     :raises PortTakenError: it can't listen there.

@@ -1,4 +1,4 @@
-"""What is expected of a take: the job's facts, this machine's pace and what earlier takes tell."""
+"""Predict a take from the job's facts, this machine's pace and earlier takes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.tree import Tree
 
 _HEADROOM_PARTS = 4
-"""A collapse may use one part in so many of the memory that is left: the shadows need it too."""
+"""A collapse may use 1/N of the available memory, because the shadows need some too."""
 
 
 class Expectation:
@@ -33,7 +33,7 @@ class Expectation:
     def of(self, facts: JobFacts, spent_seconds: float = 0.0) -> Prediction:
         """What a take of such a job would cost.
 
-        :param spent_seconds: of the take, already.
+        :param spent_seconds: time already spent on the take.
         """
         return predict(facts, self._pace, self.rates, spent_seconds)
 
@@ -42,7 +42,7 @@ class Expectation:
         return self.of(collapsed(now.facts, candidates))
 
     def planned_collapse(self, tree: Tree, now: Prediction) -> Collapsing:
-        """What `--collapse` would bring at the most: the job may forbid huge pages."""
+        """The most that `--collapse` could gain. The job may forbid huge pages."""
         candidates = collapse.find(tree)
         return Collapsing(
             collapse.planned(candidates),
@@ -51,7 +51,7 @@ class Expectation:
         )
 
     def collapse(self, tree: Tree, before: Prediction) -> Collapsing:
-        """Make huge pages of the running job's small ones; what that brought is predicted anew."""
+        """Collapse the running job's small pages into huge pages, then predict again."""
         candidates = collapse.find(tree)
         left = min(group.headroom for group in cgroups.memory_of(m.pid for m in tree.living))
         done = collapse.collapse(
@@ -59,7 +59,7 @@ class Expectation:
             headroom=left // _HEADROOM_PARTS,
             limit=deadlines.collapse_limit(len(candidates) * job_facts.HUGE_BYTES),
         )
-        # As busy as before: what is told is what the huge pages have brought.
+        # Keep the earlier CPU load, so the report shows only the gain from huge pages.
         after = replace(job_facts.read(tree), busy=before.facts.busy, gpu_bytes=before.facts.gpu_bytes)
         return Collapsing(done, before.pause_seconds, self.of(after).pause_seconds)
 

@@ -14,9 +14,9 @@ from cw_snapshot.snapshot.gpu_take import GpuNodeTake
 
 
 class GpuTakeWork(TakeWork):
-    """A :class:`TakeWork` whose GPU memory is in host memory before what every take does begins.
+    """A :class:`TakeWork` that moves GPU memory to the host before the usual phases.
 
-    From the lock on the tree stands still, and its node waits for others that may have more to copy.
+    The tree is paused from the lock onward, and its node waits for others that may have more to copy.
     """
 
     _kind = GpuNodeTake

@@ -19,14 +19,14 @@ class JobInput:
     file: Path | None = None
     """The job reads this file from its beginning; None: it reads nothing."""
     lost: str = ""
-    """What the job does not get, for a message; empty when there is nothing to be read."""
+    """Describes the input that the job won't get; empty if there is none."""
 
 
 NO_INPUT = JobInput()
 
 
 def input_of(fd: int = 0) -> JobInput:
-    """What a job can have of an open descriptor."""
+    """The input that a job can get from an open descriptor."""
     try:
         facts, path = os.fstat(fd), os.readlink(f"/proc/self/fd/{fd}")
         if stat.S_ISREG(facts.st_mode):
@@ -51,7 +51,7 @@ def _of_file(fd: int, facts: os.stat_result, path: Path) -> JobInput:
         same = os.path.samestat(path.stat(), facts)
     except OSError:
         same = False
-    # What the kernel makes up has no size, and belongs to this mount namespace.
+    # Kernel pseudo-files have no size and belong to this mount namespace.
     return (
         JobInput(file=path)
         if same and facts.st_size

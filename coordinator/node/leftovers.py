@@ -33,9 +33,9 @@ class Leftover:
 
 
 def recover_dead_operations(root: int | None = None) -> None:
-    """Let every job go on whose take has died together with its guard. Cheap when there is none.
+    """Resume every job whose take died along with its guard. Cheap when there is none.
 
-    Harm to other jobs is told at once, on stderr: who asks may fail before there is anything else to tell.
+    Reports harm to other jobs on stderr immediately, because the caller may fail before it prints anything.
 
     :param root: pid of the root of the tree that is to be taken.
     :raises JobHarmedError: that one may have been harmed.
@@ -56,8 +56,8 @@ def find_leftovers() -> list[Leftover]:
     found = [
         Leftover("work folder of a dead operation", str(f), partial(recover, f)) for f in abandoned_folders()
     ]
-    # A shadow that was just made has no keeper yet, and criu's tables belong to the take or restore
-    # that is under way: during any, all are left alone. One may begin while we look, so that is asked last.
+    # A new shadow has no keeper yet, and criu's tables belong to a running take or restore, so leave them all
+    # alone while one runs. Check that last, because one may start during the scan.
     abandoned = [pid for pid in find_shadows() if _abandoned(pid)]
     tables = _criu_tables()
     if folders_in_use():

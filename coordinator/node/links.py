@@ -1,4 +1,4 @@
-"""The links that a job's ranks use, as their net plugins tell them (docs/links.md)."""
+"""The links that a job's ranks use, as their net plugins report them (docs/links.md)."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ _LANE = {"nic": str, "state": str, "last_event": str} | dict.fromkeys(
     ("bytes", "rtt_us", "failures", "last_event_s"), int
 )
 _STATS = {"nics": [{"nic": str}], "communicators": [{"role": str, "lanes": [_LANE]}]}
-"""What we use of an answer to `stats`."""
+"""The fields we use from a `stats` reply."""
 _LONGEST_TEXT = 256
 _TREE_SECONDS = 60
 _TREE_BYTES = 64 << 20
-"""For all answers together: a job can have any number of processes."""
+"""The limit for all answers together: a job can have any number of processes."""
 
 
 def of_processes(root: int) -> list[dict[str, Any]]:
-    """Of each process below a root that uses the plugin: pid, rank (None: it has none), and what its control
-    socket answers to `stats`; or `silent`, why it does not answer."""
+    """Query each process below a root that uses the plugin. Returns its pid, its rank (or None), and either
+    its control socket's `stats` reply or `silent`, the reason for no reply."""
     found = []
     deadline, room = time.monotonic() + _TREE_SECONDS, _TREE_BYTES
     for member in tree.find(root).members:
@@ -80,7 +80,7 @@ def _rank(pid: int) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class NicUse:
-    """What a process does over one of its NICs, all communicators together."""
+    """A process's traffic on one NIC, summed over all communicators."""
 
     node: str
     rank: int | None
@@ -104,7 +104,7 @@ class NicUse:
 
 
 def uses(node: str, process: Mapping[str, Any]) -> list[NicUse]:
-    """One for each NIC of a process, from what :func:`of_processes` says of it."""
+    """One entry per NIC of a process, from the result of :func:`of_processes`."""
     lanes: dict[str, list[tuple[str, Mapping[str, Any]]]] = {nic["nic"]: [] for nic in process["nics"]}
     for comm in process["communicators"]:
         for lane in comm["lanes"]:
@@ -120,7 +120,7 @@ def _use(
         return sum(lane[key] for its, lane in lanes if role in ("", its))
 
     events = [lane for _, lane in lanes if lane["last_event_s"] >= 0]
-    # Of events of the same second the one that is not about a success says more.
+    # Among events in the same second, a failure is more informative than a success.
     last = min(events, key=lambda x: (x["last_event_s"], x["last_event"] == "connected"), default=None)
     return NicUse(
         node=node,

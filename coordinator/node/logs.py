@@ -1,4 +1,4 @@
-"""What jobs have printed: a piece at a time, here or from another node."""
+"""Read job output in blocks, locally or from another node."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.records.jobs import JobStore
 from cw_snapshot.errors import CwError, ExitCode
 
 BLOCK = 1 << 20
-"""Bytes of one piece at most."""
+"""Maximum block size in bytes."""
 _STEP = 1 << 16
 
 
@@ -33,23 +33,23 @@ class LogBlock:
 
     data: bytes
     offset: int
-    """Of the byte after it."""
+    """Offset of the next byte."""
     ended: bool
-    """The job has ended, and this is the end of what it has printed."""
+    """The job has ended, and this is the last of its output."""
     path: str
 
 
 ReadLog = Callable[[int, int | None], LogBlock]
-"""The piece from an offset on; or from the beginning of the last so many lines, unless None."""
+"""Reads a block from an offset or, unless the count is None, from the last N lines."""
 
 
 def read_log(store: JobStore, job: str, offset: int, tail: int | None) -> LogBlock:
-    """A piece of what a job of this node has printed.
+    """Read a block of a local job's output.
 
     :raises JobNotFoundError: there is no such job.
     :raises LogGoneError: its log is not there any more.
     """
-    view = store.find(job)  # before the log is read: what a job that has ended has printed is all there
+    view = store.find(job)  # check before reading: an ended job's log is complete
     path = Path(view.record.log)
     try:
         with path.open("rb") as file:
@@ -63,7 +63,7 @@ def read_log(store: JobStore, job: str, offset: int, tail: int | None) -> LogBlo
 
 
 def tail_offset(file: BinaryIO, lines: int) -> int:
-    """Where the last so many lines begin; a line that is not ended yet is one."""
+    """The offset of the last N lines. An unterminated line counts."""
     end = file.seek(0, os.SEEK_END)
     if lines == 0:
         return end
@@ -100,7 +100,7 @@ class _Source:
 
 
 def read_to_present_end(read: ReadLog, tail: int | None) -> Iterator[LogBlock]:
-    """What there is now, at least one piece."""
+    """Read to the current end of the log, at least one block."""
     source = _Source(read, tail)
     while True:
         block = source.next()
@@ -116,7 +116,7 @@ def follow(
 
     A node that does not answer is asked again.
 
-    :param tell: what the user should know, once for each node that does not answer.
+    :param tell: receives one notice for each unreachable node.
     """
     sources = {name: _Source(read, tail) for name, read in reads.items()}
     while not all(source.ended for source in sources.values()):
@@ -142,20 +142,20 @@ def follow(
 
 
 class Prefixer:
-    """Lines of several logs with the name of their source before each; only whole lines come out."""
+    """Prefixes lines from several logs with their source. Emits only whole lines."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self._width = max(map(len, names), default=0)
         self._rest: dict[str, bytes] = {}
 
     def lines(self, name: str, data: bytes) -> bytes:
-        """What can be printed now that `data` came."""
+        """The lines that `data` completes."""
         *whole, rest = (self._rest.pop(name, b"") + data).split(b"\n")
         self._rest[name] = rest
         return b"".join(self._before(name) + line + b"\n" for line in whole)
 
     def end(self) -> bytes:
-        """The lines that were never ended."""
+        """The remaining unterminated lines."""
         return b"".join(self._before(name) + rest + b"\n" for name, rest in self._rest.items() if rest)
 
     def _before(self, name: str) -> bytes:

@@ -1,7 +1,7 @@
 """The pace of this machine since its boot, kept in the state directory.
 
-Other work makes a measurement longer and nothing makes it shorter, so the best one counts, and others
-are made, soon and then now and then: one that met a busy moment does not stay for long.
+Other load can only slow a measurement, so the best one counts. Measurements repeat, often at first, so one
+from a busy moment is soon replaced.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class _Kept:
     at: float
     """CLOCK_BOOTTIME of the last measurement."""
     count: int
-    """Of measurements since the boot."""
+    """Number of measurements since boot."""
 
     @property
     def holds_until(self) -> float:
@@ -38,14 +38,14 @@ class _Kept:
 
 
 def pace(state_dir: Path) -> Pace:
-    """How fast this machine is at its best. Where that can be neither measured nor kept, it is
-    assumed: a prediction is no reason for a take to fail."""
+    """This machine's best speed. Assumed if it can't be measured or saved: a prediction must not fail a
+    take."""
     path = state_dir / "machine.json"
     boot, now = procfs.boot_id(), time.clock_gettime(time.CLOCK_BOOTTIME)
     try:
         known = _kept(read_json(path), boot)
     except StateDamagedError:
-        known = None  # written anew
+        known = None  # will be rewritten
     if known is not None and now < known.holds_until:
         return known.pace
     try:

@@ -154,7 +154,7 @@ class RestoreWork(Work):
             self._place.progress(done, total)
 
         reader.pour(node.sinks(), threads=self._settings.threads, progress=progress)
-        self.stopped_since = time.monotonic()  # the pour has taken what it takes
+        self.stopped_since = time.monotonic()  # time spent pouring does not count
         return {"poured_bytes": poured}
 
     def _go(self) -> Facts:
@@ -162,7 +162,7 @@ class RestoreWork(Work):
         if self._order.addresses is not None:
             self._translated = True
             old_addresses.install(self._table, self._order.addresses.former)
-        # First: whoever asks for the job from now on must learn of this tree.
+        # Record first: from now on, every query for the job must find this tree.
         self._save_record()
         log_begin = self._log.stat().st_size if self._log.is_file() else 0
         return {"pid": node.go(), "log_begin": log_begin}
@@ -194,7 +194,7 @@ class RestoreWork(Work):
         self._saved = record
 
     def _complete(self) -> Facts:
-        """Every tree was let go: from now on this one stays when we die."""
+        """Every tree has resumed. From now on this one survives our death."""
         node, record = self._node, self._saved
         assert node is not None and record is not None, "GO comes first"
         node.release()
@@ -211,7 +211,7 @@ class RestoreWork(Work):
         """After the last phase there is nothing more to do."""
 
     def undo(self, error: BaseException | None = None) -> None:
-        """End the half-made tree."""
+        """Kill the half-restored tree."""
         self.stopped_since = None
         if self._node is not None:
             self._place.keep_log(self._node.log, error)

@@ -40,7 +40,7 @@ class StartRequest:
     gpu: bool = False
     """It uses GPUs: set what their snapshots need."""
     stdin: JobInput = NO_INPUT
-    """On this node alone: what it reads."""
+    """The job's stdin; for local jobs only."""
     pass_env: Sequence[str] = ()
     """Names or patterns of variables that it inherits although they may open the store."""
 
@@ -76,10 +76,10 @@ def job_environment(
 
 
 def free_port(folder: Path) -> int:
-    """A port for the rendezvous of the job with this folder: the same for the same one while it is free.
+    """A rendezvous port for the job with this folder. A folder gets the same port as long as it is free.
 
-    Jobs listen only seconds after their start. Two that start at once have other ports, also when users with
-    state directories of their own call them the same.
+    Jobs take seconds to start listening. Two that start together get different ports, even with the same name
+    in different state directories.
     """
     first = int.from_bytes(hashlib.sha256(os.fsencode(folder)).digest()[:4], "big") % _PORTS
     for offset in range(_PORTS):
@@ -121,7 +121,7 @@ class Place:
     node_rank: int = 0
     nnodes: int = 1
     incarnation: int = 0
-    """At least; the same on all nodes."""
+    """The minimum; the same on all nodes."""
 
 
 def start_tree(
@@ -173,7 +173,7 @@ def start_tree(
             )
             store.save(record)
         except BaseException:
-            end_tree(launched)  # nobody would know of it
+            end_tree(launched)  # it would be untracked
             raise
     return record
 

@@ -1,4 +1,4 @@
-"""Bringing what a node has to store into the repository, after the pause."""
+"""Store a node's data in the repository after the pause."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ from cw_snapshot.storage.repository import Repository
 from cw_snapshot.storage.writer import TreeWriter, WriteStats
 
 _MEMORY_PARTS = 4
-"""One part in so many of the available memory is for buffers ..."""
+"""Buffers get 1/N of the available memory ..."""
 _LEAST_MEMORY = 512 << 20
 """... but no less than this."""
 
 
 def usual_memory() -> int:
-    """Bytes for buffers where `--limit-memory` says nothing."""
+    """Buffer size in bytes without `--limit-memory`."""
     return max(procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS, _LEAST_MEMORY)
 
 
 def share_memory(settings: Settings) -> tuple[Settings, AheadLimits]:
-    """For who reads trees and stores them again: settings for the writer, and what reading may hold of
-    chunks that occur again, which is half of what writing can spare."""
+    """Split memory for reading trees and storing them again. Returns the writer's settings and the reader's
+    budget for repeated chunks, which is half of what the writer can spare."""
     memory = settings.limit_memory or usual_memory()
     kept = max(0, memory - _LEAST_MEMORY) // 2
     return replace(settings, limit_memory=memory - kept), AheadLimits(kept=kept)
@@ -59,12 +59,13 @@ def tree_writer(
 
 
 def about_room(settings: Settings, predicted: Prediction) -> list[Finding]:
-    """A warning when the disk of the repository may be too small for the snapshot. S3 tells of no room."""
+    """A warning when the disk of the repository may be too small for the snapshot. S3 does not report free
+    space."""
     if settings.repository is None:
         return []
     try:
         room = free_bytes(Path(settings.repository))
-    except OSError:  # it is elsewhere, or not there: opening it tells
+    except OSError:  # remote or missing; opening it reports that
         return []
     known = predicted.stored_bytes
     needed = predicted.stored_most_bytes if known is None else known
@@ -81,7 +82,7 @@ def store_tree(
     """Store everything of a node, and its manifest.
 
     :param tree: number of the tree among those of the job.
-    :param total: told the bytes to store, before the first is.
+    :param total: called with the number of bytes to store, before storing starts.
     """
     try:
         streams = node.streams()
@@ -103,10 +104,10 @@ def begins(sizes: Sequence[int], tree: int) -> list[float]:
 
     The ranks of a data-parallel job hold the same tensors. When all are read from the front, the first one
     claims, compresses and stores everything. So rank r begins at the r-th of 0, 1/2, 1/4, 3/4, 1/8, …:
-    however many ranks there are, these places lie evenly.
+    however many ranks there are, these offsets are evenly spread.
 
-    :param sizes: bytes of each stream; those of at least half the largest size are taken for ranks.
-    :param tree: number of the tree; the others are taken to have as many ranks.
+    :param sizes: bytes of each stream; those of at least half the largest size count as ranks.
+    :param tree: number of the tree; the others are assumed to have as many ranks.
     """
     ranks = [index for index, size in enumerate(sizes) if size and 2 * size >= max(sizes)]
     found = [0.0] * len(sizes)

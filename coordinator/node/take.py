@@ -293,7 +293,7 @@ class TakeWork(Work):
         return root.starttime != self._root_start or root.state in "ZX"
 
     def _killed_on_purpose(self) -> bool:
-        """Whether the job was ended on purpose, and its criu with it: not by what a dying criu does."""
+        """Whether the job and its criu were killed deliberately, rather than by a dying criu."""
         record = self._record
         status = read_json(Path(record.status)) if record else None
         return record is not None and (status is None or status["signal"] in (signal.SIGKILL, signal.SIGTERM))

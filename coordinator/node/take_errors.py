@@ -1,4 +1,4 @@
-"""How a take fails, in words that say how the job stands."""
+"""Take errors. Each says what state the job is in."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class SnapshotLostError(CwError):
 
 
 class TakeAbortedError(CwError):
-    """The take was given up; the job runs on as before. Cause: {cause}
+    """The take was aborted; the job runs on as before. Cause: {cause}
 
     Fix: {fix}
     """
@@ -56,8 +56,8 @@ class PauseTooLongError(CwError):
     """The job would be paused for {predicted:.0f} ms, longer than the {allowed:.0f} ms of
     --max-pause; it was not stopped.
 
-    Fix: raise `take --max-pause` (setting `max_pause`). Of a job on one node `take --plan` shows what
-    the pause is made of.
+    Fix: raise `take --max-pause` (setting `max_pause`). For a single-node job, `take --plan` breaks down the
+    pause.
     """
 
     exit_code = ExitCode.REFUSED

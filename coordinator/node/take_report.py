@@ -1,4 +1,4 @@
-"""What a take has to tell: before, after, and both side by side."""
+"""A take's report: predicted, actual, and both side by side."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cw_snapshot.storage.writer import WriteStats
 
 @dataclass(frozen=True, slots=True)
 class Collapsing:
-    """What `--collapse` has done, or would do, and what it is good for."""
+    """What `--collapse` did or would do, and the gain."""
 
     collapse: Collapse
     pause_before: float
@@ -36,18 +36,18 @@ class TreeReport:
     job: str
     snapshot: str = ""
     pause_seconds: float | None = None
-    """None with `--stop`: the job did not go on."""
+    """None with `--stop`: the job did not resume."""
     times: dict[str, float] = field(default_factory=dict)
     predicted: Prediction | None = None
     preflight_seconds: float = 0.0
-    """Looking at the job before anything was stopped."""
+    """Time spent inspecting the job before anything was stopped."""
     collapsing: Collapsing | None = None
     findings: list[Finding] = field(default_factory=list)
     processes: int = 0
     without_shadow: list[str] = field(default_factory=list)
     extra_memory_bytes: int = 0
     criu: PluginStats | None = None
-    """How criu was answered by our library."""
+    """How our library answered criu."""
     stats: WriteStats = field(default_factory=WriteStats)
     store_seconds: float = 0.0
     """From the end of the pause to the commit."""
@@ -55,7 +55,7 @@ class TreeReport:
     stopped_job: bool = False
 
     def compared(self) -> dict[str, dict[str, float | None]]:
-        """Predicted and actual side by side; of a prediction that is a bound, `at_most`."""
+        """Predicted and actual values side by side. Upper bounds use `at_most`."""
         p = self.predicted
         if p is None:
             return {}

@@ -27,13 +27,13 @@ class Workplace:
     repository: Callable[[], Repository]
     broker: ChunkBroker
     progress: Callable[[int, int], None]
-    """Bytes done and in all. May raise, to end the phase."""
+    """Receives bytes done and total bytes. May raise to end the phase."""
     op: Operation | None = None
     """Keeps the logs. A plan has none."""
     name: str = ""
-    """Of the work folder; unique on this machine."""
+    """Name of the work folder; unique on this machine."""
     stage: Callable[[str], None] = lambda _: None
-    """Names what begins, for people. Never called in the pause."""
+    """Shows the user which stage is starting. Never called in the pause."""
     begun: float = field(default_factory=time.monotonic)
 
     @property

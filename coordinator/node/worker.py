@@ -1,8 +1,8 @@
 """The process that does one operation on one node, for an agent.
 
-Each operation has a process of its own: what blocks or crashes in it harms no other, and it is the
-principal whose death the guard waits for. It speaks with its agent over a socket; when that ends before
-the operation does, nobody can be asked any more, and the tree is let go.
+Each operation has its own process, so a hang or crash affects no other. It is the principal whose death the
+guard waits for. It talks to its agent over a socket. If that closes before the operation ends, the worker
+undoes its part.
 
     python -I -m cw_snapshot.coordinator.node.worker FD NODE
 """
@@ -68,7 +68,7 @@ class Worker:
         self._inbox: queue.Queue[Incoming] = queue.Queue()
         self._error: BaseException | None = None
         self._no_more = ""
-        """Why a phase that takes long is to end: that the phase after it will not come."""
+        """The reason to cut a long phase short: the next phase will not come."""
         self.broker = WireBroker(self.send)
 
     @property
@@ -79,9 +79,9 @@ class Worker:
         self._frames.send(message)
 
     def progress(self, done: int, total: int) -> None:
-        """Tell how far a phase is.
+        """Report a phase's progress.
 
-        :raises NodeGaveUpError: nobody wants its end any more.
+        :raises NodeGaveUpError: the phase was abandoned.
         """
         if self._no_more:
             raise NodeGaveUpError(why=self._no_more)
@@ -92,7 +92,7 @@ class Worker:
             return  # the reader of this socket learns it too
 
     def listen(self) -> None:
-        """Sort what arrives; runs in a thread of its own, for claims are answered during a phase."""
+        """Dispatch incoming messages. Runs in its own thread, because claims are answered during a phase."""
         while (message := self._frames.receive(wire.ToNode())) is not None:
             kind = message.WhichOneof("body")
             if kind == "claims":
@@ -121,7 +121,7 @@ class Worker:
             try:
                 message = self._inbox.get(timeout=self._left(work))
             except queue.Empty:
-                why = f"no GO came within {work.pause_limit:g} s: the job goes on by itself"
+                why = f"no GO came within {work.pause_limit:g} s: the job resumes by itself"
                 self._react(work, self._member.alone(why))
                 continue
             if isinstance(message, Command):
@@ -159,7 +159,7 @@ class Worker:
                     work.undo(self._error)
                 except Exception as worse:
                     self._error = worse
-                    if not pending:  # no vote follows that would tell it
+                    if not pending:  # no later vote would report it
                         self.refuse(Phase.ABORT, worse)
             elif reaction is not None:
                 why_not = ""
@@ -187,7 +187,7 @@ class Worker:
 class NodeGaveUpError(CwError):
     """This node is out of the operation: {why}
 
-    Fix: see what the other nodes tell, then begin again.
+    Fix: check what the other nodes report, then try again.
     """
 
 
@@ -218,8 +218,8 @@ def settings_for(begin: wire.Begin, settings: Settings) -> Settings:
 
 
 def alone_on(begin: wire.Begin, settings: Settings) -> AbstractContextManager[None]:
-    """Hold a tree for one operation. The coordinator's lock does not suffice: it may have died, and this node
-    still undo what it began.
+    """Lock a tree for one operation. The coordinator's lock is not enough: it may have died while this node
+    is still undoing its work.
 
     :raises BusyError: another operation on the tree is not over yet.
     """
@@ -229,10 +229,10 @@ def alone_on(begin: wire.Begin, settings: Settings) -> AbstractContextManager[No
 
 
 def main(arguments: Sequence[str]) -> int:
-    """The program. Exit status 0 also for an operation that failed: its vote has told why."""
+    """Entry point. Exits with 0 even if the operation failed, because the vote carries the error."""
     frames = Frames(socket.socket(fileno=int(arguments[0])))
     raise_descriptor_limit()
-    ignore_signals()  # it ends when its agent does, in good order
+    ignore_signals()  # it exits cleanly when its agent does
     first = frames.receive(wire.ToNode())
     if first is None or first.WhichOneof("body") != "begin":
         return 2

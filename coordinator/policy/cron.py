@@ -43,7 +43,7 @@ def _after(expression: str, zone: str, wall: int) -> float:
     try:
         times = CronSim(expression, datetime.fromtimestamp(wall, ZoneInfo(zone)))
     except CronSimError as error:
-        raise ValueError(f"{expression!r} is no time of cron: {error}") from error
+        raise ValueError(f"{expression!r} is not a cron expression: {error}") from error
     for found in times:
         # In a repeated hour, cronsim starts from the first occurrence.
         if found.timestamp() > wall:

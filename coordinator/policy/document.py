@@ -59,13 +59,15 @@ def _zone(value: Any) -> str:
     try:
         ZoneInfo(str(value))
     except (KeyError, ValueError, OSError) as error:
-        raise ValueError(f"{value!r} is no time zone such as UTC or Europe/Berlin") from error
+        raise ValueError(f"{value!r} is not a time zone such as UTC or Europe/Berlin") from error
     return str(value)
 
 
 def _web_address(value: str) -> str:
     if not re.match(r"https?://[^/\s]", value):
-        raise ValueError("is no address such as https://host/path")  # omit the value: it may hold a secret
+        raise ValueError(
+            "is not an address such as https://host/path"
+        )  # omit the value: it may hold a secret
     return value
 
 

@@ -93,10 +93,10 @@ def _contradictions(document: PolicyDocument) -> Iterator[tuple[Place, str]]:
 
 
 _MESSAGES = {
-    "extra_forbidden": "there is no such word here",
+    "extra_forbidden": "there is no such field here",
     "missing": "is missing",
-    "model_type": "has words of its own: write {word: value, …}, or each on a line below it",
-    "list_type": "is a list: write […]",
+    "model_type": "must be a mapping: write {field: value, …}, or each on a line below it",
+    "list_type": "must be a list: write […]",
     "too_short": "is empty",
 }
 """Replacements for pydantic messages that are too technical, by error type."""

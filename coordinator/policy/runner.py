@@ -232,7 +232,7 @@ class Runner:
             document = read_policy(self.path, obeyed=True)
             work = self.around.work(document)
         except CwError as error:
-            self.around.tell(f"{error}\nthe policies that were read before go on to count")
+            self.around.tell(f"{error}\nthe previous policies still apply")
             return
         self._document, self._work = document, work
         self._tables[Task.TAKE].parallel = self._document.parallel

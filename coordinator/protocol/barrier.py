@@ -1,27 +1,27 @@
 """The barrier: when the nodes of a job may take the next step together. Pure.
 
-Two machines that only exchange messages: one :class:`Barrier` in the coordinator, one
-:class:`Member` on each node. Whoever drives them carries the messages, does what a member is told to
-do, and tells both about time. Messages may be lost, late, doubled or reordered, and every party may die.
+Two state machines that only exchange messages: one :class:`Barrier` in the coordinator, one :class:`Member`
+on each node. The caller delivers the messages, performs the members' phases and reports timeouts. Messages
+may be lost, late, duplicated or reordered, and every party may die.
 
     take      OPEN   STOP      SKELETON  SHADOW  | GO  PAGES
     restore   PLAN   FETCH     SKELETON  PAGES   | GO  COMPLETE
 
-A take of a job that may use GPUs begins with PLAN  LOCK  HOLD: no GPU is given up before all are locked, and
-nothing is stopped before the memory of all is in host memory. After GO comes RELEASE: no rank runs on before
+A take of a job that may use GPUs begins with PLAN LOCK HOLD: no GPU is released before all are locked, and
+nothing is stopped before the memory of all is in host memory. After GO comes RELEASE: no rank resumes before
 the memory of all is back. In a restore COMPLETE does that.
 
-The next phase is told when every node has said yes to the last one. Any "no", a node that is lost, or
-a deadline ends the operation: everybody is told ABORT.
+The next phase is sent when every node has said yes to the last one. Any "no", a node that is lost, or a
+deadline ends the operation: every node gets ABORT.
 
 Invariants, which `tests/coordinator/protocol/test_barrier.py` tries to break:
 
-1. A take is committed only if the tree of every node stood still, without a gap, from before the first
+1. A take is committed only if the tree of every node stayed paused, without a gap, from before the first
    SHADOW until every node had made its shadows. What one rank sent after that is in nobody's snapshot.
 2. A tree that was stopped runs again: by GO, by ABORT, or by the deadline of its own node.
-3. A node that has let its tree go by itself says no to everything in that epoch, for ever.
-4. A restored tree that was not told COMPLETE in time is ended by its own node: the coordinator may have
-   ended all others. Those that were told it stay; when COMPLETE does not reach all, the coordinator ends
+3. A node that has resumed its tree by itself says no to everything in that epoch, for ever.
+4. A restored tree that did not get COMPLETE in time is killed by its own node: the coordinator may have
+   ended all others. Those that got it stay; when COMPLETE does not reach all, the coordinator ends
    them one by one, which is outside of this machine.
 5. Nothing of an older epoch changes anything.
 """
@@ -65,7 +65,7 @@ class Outcome(StrEnum):
     DONE = "done"
     """Every node said yes to everything: a take may be committed, a restored job runs."""
     ABORTED = "aborted"
-    """Before anybody was told to go."""
+    """Ended before GO was sent."""
     LOST = "lost"
     """After that: a take's job runs and its snapshot is lost; a restore's trees are ended."""
 
@@ -87,13 +87,13 @@ class Vote:
     phase: Phase
     yes: bool
     why: str = ""
-    """Of a no."""
+    """The reason for a no."""
 
 
 class Barrier:
     """The coordinator's side of one operation.
 
-    Every method returns the phase that is to be told to all nodes now, or None.
+    Every method returns the phase to send to all nodes now, or None.
     """
 
     def __init__(self, epoch: int, nodes: Iterable[str], phases: Sequence[Phase]) -> None:
@@ -120,8 +120,8 @@ class Barrier:
         return self.phase
 
     def vote(self, vote: Vote) -> Phase | None:
-        """A vote arrives. Those of other epochs and of phases that are over count nothing; a no counts
-        whenever it comes, for a node that is out is out."""
+        """Handle a vote. Votes from other epochs or finished phases are ignored. A late no still counts,
+        because that node has left the operation."""
         if self.outcome or vote.epoch != self.epoch or vote.node not in self.nodes:
             return None
         if not vote.yes:
@@ -139,7 +139,7 @@ class Barrier:
         return self.phase
 
     def fail(self, why: str) -> Phase | None:
-        """A node is lost, a deadline has passed, or the user wants no more."""
+        """A node is lost, a deadline has passed, or the user aborts."""
         if self.outcome:
             return None
         self.why.append(why)
@@ -150,7 +150,7 @@ class Barrier:
 
 @dataclass(frozen=True, slots=True)
 class Do:
-    """The node is to do a phase, and to call :meth:`Member.done` then. ABORT: undo everything."""
+    """Tells the node to run a phase, then call :meth:`Member.done`. ABORT means undo everything."""
 
     phase: Phase
 
@@ -168,7 +168,7 @@ class Member:
         self.epoch = epoch
         self.node = node
         self.over = False
-        """No command changes anything any more."""
+        """Further commands have no effect."""
         self._phases = tuple(phases)
         self.why = ""
         """Why it ended before all was done; empty when it did not."""
@@ -177,13 +177,12 @@ class Member:
 
     @property
     def done_phases(self) -> tuple[Phase, ...]:
-        """Phases that were done with success."""
+        """Phases that succeeded."""
         return self._phases[: self._next]
 
     def command(self, command: Command) -> Reaction | None:
-        """A command arrives. Those that were done already are answered again, those of another epoch
-        are refused, those that come too early are dropped: the coordinator never sends one before
-        the last was answered."""
+        """Handle a command. Repeats are answered again, and other epochs are refused. Early commands are
+        dropped: the coordinator never sends one before the last was answered."""
         if command.epoch != self.epoch:
             return Vote(command.epoch, self.node, command.phase, False, f"the epoch here is {self.epoch}")
         if command.phase is Phase.ABORT:
@@ -198,12 +197,12 @@ class Member:
         return Do(command.phase)
 
     def done(self, phase: Phase, why_not: str = "") -> Sequence[Reaction]:
-        """A phase was done, or was not.
+        """Record the result of a phase.
 
         :param why_not: empty when it was done.
         """
         self._busy = False
-        if self.over:  # given up while it was being done: that is undone now
+        if self.over:  # aborted during the phase, so undo it now
             return (Do(Phase.ABORT), Vote(self.epoch, self.node, phase, False, self.why))
         if why_not:
             reaction = self._end(why_not)

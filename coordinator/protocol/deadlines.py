@@ -20,10 +20,9 @@ GO = 10 * _SECOND
 STOP_GRACE = 10 * _SECOND
 """Between SIGTERM and SIGKILL of `cw-snapshot stop`."""
 NETWORK = _SECOND
-"""For messages to come and go."""
+"""Allowance for message round trips."""
 PAGES = 24 * 3600 * _SECOND
-"""Reading and storing pages takes what it takes: the job runs. A node that is lost is noticed by its
-stream."""
+"""Reading and storing pages may take long, since the job is running. A broken stream reveals a lost node."""
 PLAN = 600 * _SECOND
 """Digests of the job's files are compared."""
 GPU = 1800 * _SECOND
@@ -46,7 +45,7 @@ def take_limits(
 ) -> Limits:
     """Limits of a take. With `stop` the job ends anyway and no pause is too long for it.
 
-    :param gpu_seconds_per_byte: that GPU memory is expected to take to the host and back.
+    :param gpu_seconds_per_byte: expected time to copy GPU memory to the host and back.
     """
     skeleton = 10 * _SECOND + _SECOND * size.processes / 100
     shadow = 5 * _SECOND + _SECOND * size.private_bytes / (1 << 30)
@@ -66,7 +65,7 @@ def take_limits(
 
 
 def collapse_limit(candidate_bytes: int) -> timedelta:
-    """How long huge pages may be made of so much memory: twice as long as it usually takes."""
+    """The time limit for collapsing this much memory: twice the usual time."""
     return 5 * _SECOND + 5 * _SECOND * candidate_bytes / (1 << 30)
 
 
@@ -81,8 +80,8 @@ def pause(max_pause: timedelta, *, stop: bool) -> timedelta:
 
 
 def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timedelta]:
-    """How long the coordinator waits for the votes of each phase of a take. A node gives up by itself
-    when its tree has stood still for `max_pause`; nobody waits for longer than that for it."""
+    """How long the coordinator waits for the votes of each phase of a take. A node gives up by itself when
+    its tree has been paused for `max_pause`; nobody waits for longer than that for it."""
     return {
         Phase.PLAN: PLAN,
         Phase.LOCK: GPU,
@@ -98,8 +97,8 @@ def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timed
 
 
 def undone(*, gpu: bool) -> timedelta:
-    """How long the nodes of a take that was given up may need to tell how their trees are. GPU memory on its
-    way to the host gets there first, and comes back."""
+    """How long nodes may take to report their trees' state after an aborted take. A copy of GPU memory to the
+    host must finish before it is copied back."""
     return GIVE_UP + 2 * GPU if gpu else GIVE_UP
 
 

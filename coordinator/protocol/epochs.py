@@ -28,8 +28,8 @@ class Epochs:
     def next(self, job: str, seen: int = 0) -> int:
         """The number of a new operation: larger than all before.
 
-        :param seen: the newest that nodes know of: of another coordinator, or from before a clock was put
-            right.
+        :param seen: the newest epoch the nodes know, perhaps from another coordinator or before a clock
+            correction.
         """
         epoch = max(self.newest(job) + 1, seen + 1, time.time_ns() // 1_000_000)
         self.begin(job, epoch)

@@ -37,7 +37,7 @@ class BytesDone:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A member will say no more."""
+    """A member will send no more."""
 
     error: CwError | None
     """Set if its link broke."""
@@ -67,4 +67,4 @@ class Links(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Say no more. A member that has not finished undoes its part; each then sends :class:`Ended`."""
+        """Stop sending. A member that has not finished undoes its part; each then sends :class:`Ended`."""

@@ -15,8 +15,8 @@ from cw_snapshot.coordinator.ownership import check_file, warn
 from cw_snapshot.errors import CwError, ExitCode
 
 COORDINATOR = "cw-snapshot-coordinator"
-"""Common name of certificates that may command agents. A node's own certificate may not: one node that
-is broken into does not command the others."""
+"""Common name of certificates that may command agents. A node's own certificate may not: a compromised node
+must not command the others."""
 
 
 class CertificateError(CwError):
@@ -37,8 +37,8 @@ class Identity:
     key: Path
 
     def check(self) -> None:
-        """:raises CertificateError: a file is not what it should be, or its time is over. gRPC would only
-        say that nobody answers."""
+        """:raises CertificateError: a file is invalid or has expired. gRPC would only say that nobody
+        answers."""
         for path in (self.authority, self.certificate):
             try:
                 first = x509.load_pem_x509_certificates(_read(path))[0]

@@ -1,6 +1,6 @@
 """Records of jobs that run on several nodes, in the state directory of the coordinator.
 
-Light to import: every command about a job looks whether it is one of these.
+Light to import: every command about a job checks whether it is one of these.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class ClusterJob:
     id: str
     incarnation: int
     nodes: list[str]
-    """Of each tree, in the order of NODE_RANK."""
+    """The node of each tree, in NODE_RANK order."""
     command: list[str]
     started: str
     user: str = ""
@@ -31,7 +31,7 @@ class ClusterJob:
     ends: float | None = None
     """As in :class:`~cw_snapshot.coordinator.records.jobs.JobRecord`."""
     stopped: bool = False
-    """By `stop`, on every node that can still run it."""
+    """`stop` has ended it on every node that can still run it."""
 
     @property
     def may_run_on(self) -> list[str]:
@@ -53,14 +53,14 @@ class ClusterJobs:
         write_json(self._folder / f"{record.id}.json", asdict(record))
 
     def alone(self, job: str) -> AbstractContextManager[None]:
-        """Hold a job for whatever starts, takes or restores it.
+        """Lock a job for a start, take or restore.
 
-        :raises BusyError: somebody else does.
+        :raises BusyError: it is already locked.
         """
         return exclusive(self._folder / f"{check_identity('job id', job)}.lock", job)
 
     def put_back(self, job: str, before: ClusterJob | None) -> None:
-        """Record what was known before an incarnation that did not come to life."""
+        """Restore the previous record after an incarnation failed to start."""
         if before is not None:
             self.save(before)
         else:
@@ -72,7 +72,7 @@ class ClusterJobs:
             self.save(replace(job, stopped=True))
 
     def names(self) -> list[str]:
-        """Of all jobs that were ever started from here on nodes of a cluster."""
+        """The names of all jobs ever started from here on nodes of a cluster."""
         return sorted(path.stem for path in self._folder.glob("*.json")) if self._folder.is_dir() else []
 
 

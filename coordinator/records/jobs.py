@@ -47,7 +47,7 @@ class JobNotFoundError(CwError):
 
 
 class JobRunsError(CwError):
-    """Job {job} runs already, as incarnation {incarnation} below pid {pid}.
+    """Job {job} is already running as incarnation {incarnation} below pid {pid}.
 
     Fix: `cw-snapshot stop {job}` first. `cw-snapshot run --job-id OTHER` starts a new job beside it.
     """
@@ -58,7 +58,7 @@ class JobRunsError(CwError):
 class JobOutOfSightError(CwError):
     """Job {job} runs, in another container or on another machine: its processes can't be seen from here.
 
-    Fix: give this command there. When that container has ended, it works here.
+    Fix: run this command there. It will work here once that container has ended.
     """
 
     exit_code = ExitCode.REFUSED
@@ -67,7 +67,7 @@ class JobOutOfSightError(CwError):
 class PartOfJobError(CwError):
     """This command is part of job {job}, and would stop or end itself.
 
-    Fix: give it outside of the job, where `cw-snapshot run` was given. A policy takes jobs on schedule:
+    Fix: run it outside the job, where you ran `cw-snapshot run`. A policy takes jobs on schedule:
     docs/policy.md.
     """
 
@@ -86,7 +86,7 @@ class JobNotStoppedError(CwError):
 class JobNotRunningError(CwError):
     """Job {job} does not run: {state}.
 
-    Fix: `cw-snapshot logs {job}` may tell why. `cw-snapshot restore latest:{job}` brings it back, if it has a
+    Fix: `cw-snapshot logs {job}` may show why. `cw-snapshot restore latest:{job}` restores it if it has a
     snapshot.
     """
 
@@ -103,9 +103,9 @@ def check_identity(what: str, value: str) -> str:
 class JobState(Enum):
     RUNNING = "running"
     ENDED = "ended"
-    """It ended and its cw-init wrote down how."""
+    """It ended and its cw-init recorded how."""
     LOST = "lost"
-    """Its cw-init is gone without a word: it was killed, or the machine was restarted."""
+    """Its cw-init left no status: it was killed, or the machine was restarted."""
     ELSEWHERE = "elsewhere"
     """It runs, but its pids mean nothing here: in another container, or around this command."""
 
@@ -133,7 +133,7 @@ class JobRecord:
     labels: dict[str, str] = field(default_factory=dict)
     restored_from: str = ""
     ends: float | None = None
-    """When its allocation ends, in seconds since 1970; None where its scheduler does not tell."""
+    """When its allocation ends, in seconds since 1970; None if its scheduler does not say."""
     space: int = 0
     """Inode of the pid namespace in which `init` counts; 0 in records of older versions."""
     inside: int = 0
@@ -147,7 +147,7 @@ class JobRecord:
 
 @dataclass(frozen=True, slots=True)
 class JobView:
-    """A job and how it stands."""
+    """A job and its state."""
 
     record: JobRecord
     state: JobState
@@ -156,7 +156,7 @@ class JobView:
 
     @property
     def runs(self) -> bool:
-        """Whether it does, be it where it can't be seen."""
+        """Whether it is running, even if not visible from here."""
         return self.state in (JobState.RUNNING, JobState.ELSEWHERE)
 
     def refuse_out_of_sight(self) -> None:
@@ -203,7 +203,7 @@ class JobStore:
 
         :raises JobNotRunningError: it does not.
         :raises JobIsRestoredError: not yet.
-        :raises JobOutOfSightError, PartOfJobError: it does where nothing can be done to it from here.
+        :raises JobOutOfSightError, PartOfJobError: it is running out of reach.
         """
         runs = self.knows(job) and self.find(job).runs
         if not runs and (operation := running_restore(self._jobs.parent, job)):
@@ -226,7 +226,7 @@ class JobStore:
                 raise JobRunsError(job=job, incarnation=view.record.incarnation, pid=view.record.init)
 
     def names(self) -> list[str]:
-        """Of all jobs that were ever started here."""
+        """The names of all jobs ever started here."""
         return sorted(folder.name for folder in self._jobs.iterdir()) if self._jobs.is_dir() else []
 
     def all(self) -> list[JobView]:
@@ -239,7 +239,7 @@ class JobStore:
         """Number and new folder for another incarnation of a job that does not run.
 
         :param least: the number is not below this one.
-        :raises JobRunsError: it does.
+        :raises JobRunsError: it is running.
         """
         self.refuse_if_running(job)
         incarnation = least
@@ -256,12 +256,12 @@ class JobStore:
         write_json(self.folder(record.id) / "job.json", asdict(record))
 
     def forget(self, job: str) -> None:
-        """Remove the record of a job that never came to life here."""
+        """Remove the record of a job that never ran here."""
         (self.folder(job) / "job.json").unlink(missing_ok=True)
 
 
 def readable(names: Iterable[str], find: Callable[[str], T], tell: Callable[[str], None]) -> Iterator[T]:
-    """What is known of some jobs. A record that is damaged is told, and hides no other."""
+    """Read the records of some jobs. A damaged one is reported and does not hide the others."""
     for name in names:
         try:
             yield find(name)
@@ -272,7 +272,7 @@ def readable(names: Iterable[str], find: Callable[[str], T], tell: Callable[[str
 
 
 def tree_store(state_dir: Path, tree: int) -> JobStore:
-    """The trees of that number of jobs on several nodes: a node may have several trees of one job."""
+    """The store for one tree number of multi-node jobs. A node may hold several trees of a job."""
     return JobStore(state_dir / "trees" / str(tree))
 
 
@@ -334,7 +334,7 @@ def _view(record: JobRecord) -> JobView:
 
 
 def wait(store: JobStore, job: str, limit: timedelta | None = None) -> JobView:
-    """Wait until a job has ended; returns how it stands at the latest after `limit`."""
+    """Wait up to `limit` for a job to end. Returns its state."""
     deadline = None if limit is None else time.monotonic() + limit.total_seconds()
     while (view := store.find(job)).runs:
         if deadline is not None and time.monotonic() > deadline:
@@ -344,8 +344,8 @@ def wait(store: JobStore, job: str, limit: timedelta | None = None) -> JobView:
 
 
 def stop(store: JobStore, job: str, grace: timedelta) -> JobView:
-    """SIGTERM to the job root, SIGKILL to it after `grace`; its end ends the whole tree. A job that
-    has ended stays so.
+    """Send SIGTERM to the job root, then SIGKILL after `grace`. Its exit ends the whole tree. Does nothing to
+    an ended job.
 
     :raises JobNotStoppedError: it still has not ended.
     :raises JobOutOfSightError, PartOfJobError: it can't be stopped from here.
@@ -375,7 +375,7 @@ def kill_root(record: JobRecord) -> None:
 
 
 def discard_incarnation(folder: Path) -> None:
-    """Remove the folder of an incarnation that never came to life."""
+    """Remove the folder of an incarnation that never ran."""
     with suppress(OSError):
         for name in ("status.json", RUNNING_LOCK):
             (folder / name).unlink(missing_ok=True)

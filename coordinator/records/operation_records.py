@@ -43,6 +43,8 @@ class OperationNotFoundError(CwError):
     """
 
     exit_code = ExitCode.NOT_FOUND
+    ambiguous = False
+    """Several operations match, rather than none."""
 
 
 class JobIsRestoredError(CwError):
@@ -82,8 +84,10 @@ def find_operation(state_dir: Path, wanted: str) -> Path:
     if len(found) == 1:
         return found[0]
     told = found or (whole or kept)[-_TOLD:]
-    more = f", but {len(found)} that begin so" if found else ""
-    raise OperationNotFoundError(wanted=wanted, more=more, evidence=[folder.name for folder in told])
+    more = f", but {len(found)} with that prefix" if found else ""
+    error = OperationNotFoundError(wanted=wanted, more=more, evidence=[folder.name for folder in told])
+    error.ambiguous = bool(found)
+    raise error
 
 
 def _fitting(kept: list[Path], wanted: str) -> list[Path]:

@@ -1,9 +1,9 @@
-"""Going on where a job was, or starting it: what makes a job survive being queued again.
+"""Resume a job or start it, so that it survives being requeued.
 
-The newest good snapshot is restored. One that is damaged is marked, and the next older one is tried. One that
-can't be brought to life is marked only if an older one can: else criu or this machine may be at fault. A job
-starts anew only when no snapshot is left that could be good: where one is refused because of what is around
-it, or the store does not answer, starting anew would throw away work.
+The newest good snapshot is restored. A damaged one is marked, and the next older one is tried. One that criu
+can't restore is marked only if an older one works: otherwise criu or this machine may be at fault. A job
+starts from scratch only when no remaining snapshot could be good. If one is refused because of its
+environment, or the store is unreachable, starting over would discard work.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from cw_snapshot.storage.reader import TreeReader
 from cw_snapshot.storage.repository import Repository
 
 _TRIES = 2
-"""How often one is tried that criu did not bring to life: memory may have been short."""
+"""Attempts per snapshot when criu fails: memory may have been short."""
 _RUNS = {"job-runs", "job-out-of-sight", "part-of-job", "original-runs", "cluster-job-runs"}
 _NOT_NOW = {*_RUNS, "nodes-may-run-job", "job-is-restored", "busy"}
-"""Errors of a job that runs, or may: with another snapshot it would be the same."""
+"""The job is or may be running, so another snapshot would fail the same way."""
 _NEWER_OR_ELSEWHERE = {"unsupported-format", "foreign-object", "index-damaged", "object-unreadable"}
 _KEYS_AND_STATE = {
     "config-damaged",
@@ -37,20 +37,20 @@ _KEYS_AND_STATE = {
     "state-damaged",
 }
 _NOT_BY_US = _NEWER_OR_ELSEWHERE | _KEYS_AND_STATE
-"""The snapshot is not at fault: a newer version of cw-snapshot, a disk that is well, the right key, or a node
-that is put right can give it back. An older one would throw away work."""
+"""The snapshot is not at fault: a newer version of cw-snapshot, a healthy disk, the right key, or a repaired
+node can restore it. An older one would throw away work."""
 _MISSING = "object-missing"
 _REPAIRABLE = "chunk-missing"
 """Perhaps it is only the index that has lost them."""
 _DEAD = (ExitCode.ABORTED, ExitCode.INTERNAL)
-"""How a restore ends that did not bring a job to life, for whatever reason."""
+"""The ways a restore can end without a running job, whatever the cause."""
 
 
 class NotResumedError(CwError):
-    """Job {job} has snapshots, but none can be restored here; it was not started anew.
+    """Job {job} has snapshots, but none can be restored here; it was not started from scratch.
 
-    Fix: put right what stands in the way of the newest; docs/files.md has the choices for changed
-    files. To start from the beginning all the same: `cw-snapshot run`.
+    Fix: resolve what blocks the newest snapshot; docs/files.md has the choices for changed files. To start
+    from the beginning anyway: `cw-snapshot run`.
     """
 
     exit_code = ExitCode.REFUSED
@@ -59,7 +59,7 @@ class NotResumedError(CwError):
 class StrictlyNotResumedError(CwError):
     """The newest good snapshot {snapshot} of job {job} can't be restored; with --strict no other is tried.
 
-    Fix: put right what is named, or leave out --strict.
+    Fix: resolve the reported problem, or omit --strict.
     """
 
     exit_code = ExitCode.REFUSED
@@ -71,7 +71,7 @@ class Resumed:
 
     job: str
     snapshot: str | None = None
-    """From which it goes on; None: it was started anew."""
+    """The snapshot it resumed from; None if it started from scratch."""
     why: str = ""
     failed: list[dict[str, Any]] = field(default_factory=list)
     """Newer snapshots that could not be restored: `snapshot`, `code`, `message`, `marked` as damaged."""
@@ -91,9 +91,9 @@ def resume(
     """Restore the newest good snapshot of a job, if there is one.
 
     :param restore: brings a job back, or raises and leaves nothing behind.
-    :param tell: what went wrong with one, before the next is tried.
+    :param tell: receives each snapshot's failure before the next is tried.
     :raises CwError: the job runs, or may; or another version of cw-snapshot has made a snapshot.
-    :raises NotResumedError, StrictlyNotResumedError: it must not be started anew.
+    :raises NotResumedError, StrictlyNotResumedError: it must not be started from scratch.
     :raises StoreError: the store does not answer.
     """
     found, refused, dead = Resumed(job), list[str](), dict[SnapshotRef, dict[str, Any]]()
@@ -136,7 +136,7 @@ def resume(
             with suppress(CwError):  # the job runs, whatever becomes of the mark
                 mark_bad(repository, bad)
                 failed["marked"] = True
-                tell(f"{bad.snapshot} is marked: {ref.snapshot} came to life where it did not")
+                tell(f"{bad.snapshot} is marked: {ref.snapshot} was restored where it failed")
         found.snapshot = ref.snapshot
         found.why = (
             f"{ref.snapshot} is the newest that can be restored" if found.failed else "it is the newest"
@@ -144,13 +144,13 @@ def resume(
         return found
     if refused:
         raise NotResumedError(job=job, evidence=refused)
-    found.why = "no snapshot is left that is good" if found.failed else "there is no good snapshot"
+    found.why = "no good snapshot is left" if found.failed else "there is no good snapshot"
     return found
 
 
 def _is_all_here(repository: Repository, ref: SnapshotRef) -> bool:
-    """Whether we see all that a snapshot needs: a node that does not has another store in its place, as where
-    a share is not mounted."""
+    """Whether we see everything a snapshot needs. If so, a node that does not is using another store, for
+    example because a share is not mounted."""
     try:
         for node in repository.read_commit(ref).nodes:
             TreeReader(repository, node.ref).check()
@@ -166,5 +166,5 @@ def _try(restore: Callable[[SnapshotRef], None], ref: SnapshotRef, tell: Callabl
         except CwError as error:
             if signal_behind(error) or error.exit_code is not ExitCode.ABORTED:
                 raise
-            tell(f"{ref.snapshot} did not come to life, trying once more: {error.message}")
+            tell(f"{ref.snapshot} failed to restore, trying once more: {error.message}")
     return restore(ref)

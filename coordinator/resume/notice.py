@@ -1,4 +1,4 @@
-"""Waiting for the notice that a job's node will be taken away, and telling whether the grace is enough."""
+"""Wait for a preemption notice, and report whether the grace period is long enough."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 T = TypeVar("T")
 
 _LOOK = timedelta(milliseconds=200)
-"""Between two looks whether the job still runs, and whether another thread was given the signal."""
+"""How often to check whether the job still runs, and whether another thread got the signal."""
 _FIRST_FORECAST = timedelta(seconds=10)
-"""After the one at the begin. Jobs grow, most of them in their first minutes."""
+"""Delay after the initial forecast. Jobs grow, most of them in their first minutes."""
 _FORECAST = timedelta(minutes=5)
-"""Between two forecasts, after some that came at twice the distance each."""
+"""The interval between forecasts doubles up to this limit."""
 _NEXT_TRY = timedelta(seconds=1)
 _MAY_PASS = (ExitCode.ABORTED, ExitCode.LOST, ExitCode.UNREACHABLE)
-"""What prevented a take, and perhaps does not prevent the next."""
+"""Failures that may not recur on the next take."""
 _ALLOWED = ("USR1", "USR2", "TERM", "HUP", "INT", "XCPU")
 
 
 def verdict(expected: float | None, grace: timedelta) -> tuple[bool, str]:
-    """Whether a snapshot will be durable in time, and that in words.
+    """Whether a snapshot will be durable in time, and a message that says so.
 
-    :param expected: seconds until it is durable; None: nobody knows.
+    :param expected: seconds until it is durable; None if unknown.
     """
     left = grace.total_seconds()
     if expected is None:
@@ -49,7 +49,7 @@ def verdict(expected: float | None, grace: timedelta) -> tuple[bool, str]:
 class Notice:
     """A signal that comes some time before a node is taken away.
 
-    :param tell: for what the user should know meanwhile.
+    :param tell: receives messages for the user.
     """
 
     number: signal.Signals
@@ -59,28 +59,28 @@ class Notice:
 
     @classmethod
     def parse(cls, name: str, grace: str, tell: Callable[[str], None]) -> Notice:
-        """Of texts such as `USR1` and `60s`.
+        """Parse values such as `USR1` and `60s`.
 
-        :raises UsageError: they are none.
+        :raises UsageError: a value is invalid.
         """
         short = name.upper().removeprefix("SIG")
         if short not in _ALLOWED:
-            raise UsageError(what=f"{name!r} is no signal to wait for; those are {', '.join(_ALLOWED)}")
+            raise UsageError(what=f"{name!r} is not a signal to wait for; use one of {', '.join(_ALLOWED)}")
         try:
             return cls(signal.Signals[f"SIG{short}"], parse_duration(grace), tell)
         except ValueError as error:
             raise UsageError(what=f"--grace: {error}") from error
 
     def listen(self) -> None:
-        """From now on the signal is remembered, and ends nothing: it may come early, and again."""
+        """From now on, record the signal instead of exiting. It may come early or repeatedly."""
         signal.signal(self.number, lambda *_: self._came.set())
 
     def wait(self, runs: Callable[[], bool], expected: Callable[[], float | None]) -> bool:
         """Wait for the signal; false when the job has ended before.
 
-        Whether a snapshot fits into the grace is told at the begin, and again whenever that has changed.
+        Reports whether a snapshot fits the grace period, at the start and whenever that changes.
 
-        :param runs: whether the job does.
+        :param runs: whether the job is running.
         :param expected: after how many seconds a snapshot would be durable.
         """
         fitted: bool | None = None
@@ -98,7 +98,7 @@ class Notice:
                 return False
 
     def insist(self, take: Callable[[], T]) -> T:
-        """Take, again and again while the grace lasts, as long as it may help.
+        """Retry the take during the grace period, as long as that may help.
 
         :raises CwError: why the last take did not succeed.
         """

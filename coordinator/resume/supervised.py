@@ -87,7 +87,7 @@ class Supervised(ABC):
 
     @abstractmethod
     def runs(self) -> bool:
-        """Whether all of it does. Cheap: it is asked some times a second."""
+        """Whether the whole job is running. Must be cheap: it is called several times a second."""
 
     def expected(self) -> float | None:
         """After how many seconds a snapshot would be durable, as far as that is known."""

@@ -1,4 +1,4 @@
-"""The same for a job on several nodes."""
+"""Supervise a job on several nodes."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ class OnNodes(Supervised):
     nodes: Sequence[str]
     tell: Tell
     started_again: bool
-    """By its scheduler, which has given it up elsewhere: what of it still runs is ended, and nodes that are
-    not its own any more and don't answer count as dead."""
+    """The scheduler requeued it. Surviving trees are stopped, and unreachable nodes outside the new
+    allocation count as dead."""
     log_begin: int | None = 0
     _runs: cluster_jobs.StillRuns | None = None
 

@@ -58,7 +58,7 @@ def test_check(run: Run, policy: str) -> None:
     Path(policy).write_text(POLICY.replace("optimal", "optimum"))
     done = run("policy", "check", policy)
     assert done.code == 2
-    assert "policy.yaml:5: policies[0].schedule.optimum: there is no such word here" in done.err
+    assert "policy.yaml:5: policies[0].schedule.optimum: there is no such field here" in done.err
 
 
 def test_explain(run: Run, policy: str, snapshot: str, job: str) -> None:
@@ -80,7 +80,7 @@ def test_explain_tells_why_nothing_will_happen(
     done = run("policy", "explain", policy)
     assert "when the runner gets SIGUSR1" in done.out
     assert "time limit is not known" in done.out
-    assert "no runner works here" in done.err
+    assert "no runner is active here" in done.err
     with only_runner(state):
         assert "no runner" not in run("policy", "explain", policy).err
 

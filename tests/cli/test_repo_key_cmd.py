@@ -61,7 +61,7 @@ def test_rotation(run: Run, key_file: Path, tmp_path: Path, monkeypatch: pytest.
 
 def test_without_a_key(run: Run, key_file: Path) -> None:
     missing = run("repo", "init", "--encrypt")
-    assert (missing.code, "nobody can be asked" in missing.err) == (2, True)
+    assert (missing.code, "no terminal to prompt" in missing.err) == (2, True)
     assert run("repo", "init", "--encrypt", "--key-file", str(key_file)).code == 0
     done = run("list", "--json")
     assert (done.code, done.json["code"]) == (7, "key-needed")

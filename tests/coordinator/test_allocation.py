@@ -86,7 +86,7 @@ def test_asking(
 
 
 def test_queueing_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert requeue({}) == "this is no job of Slurm"
+    assert requeue({}) == "this is not a Slurm job"
     monkeypatch.setenv("PATH", str(tmp_path))
     assert "scontrol" in (requeue(HERE) or "")
     (tmp_path / "scontrol").write_text('#!/bin/sh\n[ "$*" = "requeue 12" ] || { echo no >&2; exit 1; }\n')

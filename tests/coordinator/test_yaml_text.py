@@ -111,11 +111,11 @@ def test_anchors_and_merges_stay() -> None:
     ("text", "told"),
     [
         ("threads: 2\nmax_pause: 1:30\n", ":2: max_pause: '1:30' is not a duration"),
-        ("threads: 2\nthreads: 3\n", ":2: threads: is there twice"),
+        ("threads: 2\nthreads: 3\n", ":2: threads: appears twice"),
         ("threads: 2\nrepository: ~\n", ":2: repository: has no value"),
         ("key_file:\n", ":1: key_file: has no value"),
         ("\n\tthreads: 2\n", ":2: found character '\\t' that cannot start any token (a tab"),
-        ("repository:/x\n", ": is no mapping: each line is NAME: VALUE, with a space after the colon"),
+        ("repository:/x\n", ": is not a mapping: each line is NAME: VALUE, with a space after the colon"),
         ("threads: on\n", ":1: threads: 'on' is not a number"),
         ("no: 1\n", ":1: there is no setting 'no'"),
     ],

@@ -1,1 +1,1 @@
-"""What coordinator and agents say to each other: the schema, and how it is carried."""
+"""The schema and transport of messages between the coordinator and agents."""

@@ -56,7 +56,7 @@ class WireBroker:
             waiting.set_result(claims.answers)
 
     def gone(self) -> None:
-        """No answer comes any more: everybody who waits is told."""
+        """Notify all waiters that no more answers will come."""
         with self._lock:
             self._gone = True
             waiting = list(self._waiting.values())

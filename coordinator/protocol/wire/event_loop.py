@@ -13,12 +13,12 @@ _T = TypeVar("_T")
 
 @cache
 def event_loop() -> asyncio.AbstractEventLoop:
-    """The loop of this process; it begins with the first call of this and never ends."""
+    """This process's loop. It starts on the first call and never stops."""
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="calls", daemon=True).start()
     return loop
 
 
 def wait_for(work: Coroutine[Any, Any, _T]) -> _T:
-    """Do something on the loop; returns or raises what it does. Not for the loop's own thread."""
+    """Run on the loop and return the result, or raise. Never call from the loop's own thread."""
     return asyncio.run_coroutine_threadsafe(work, event_loop()).result()

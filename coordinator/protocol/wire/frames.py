@@ -10,7 +10,7 @@ from typing import Protocol, TypeVar
 
 _LENGTH = struct.Struct("<I")
 LONGEST = 64 << 20
-"""Bytes of a message. The longest are claims: 32 bytes for each chunk of a batch."""
+"""Maximum message size in bytes. The longest are claims: 32 bytes for each chunk of a batch."""
 
 
 class Message(Protocol):
@@ -40,7 +40,7 @@ class Frames:
             self._socket.sendall(_LENGTH.pack(len(data)) + data)
 
     def receive(self, message: _M) -> _M | None:
-        """The next message, parsed into `message`; None at the end, also at one in its middle."""
+        """Parse the next message into `message`. Returns None at EOF, even in mid-message."""
         head = self._read(_LENGTH.size)
         if head is None:
             return None
@@ -65,7 +65,7 @@ class Frames:
         return b"".join(parts)
 
     def end(self) -> None:
-        """Say that nothing more comes; the other end may still answer."""
+        """Stop sending. The other end may still answer."""
         try:
             self._socket.shutdown(socket.SHUT_WR)
         except OSError:

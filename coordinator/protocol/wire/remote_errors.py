@@ -1,4 +1,4 @@
-"""Errors that happened on another node, as they are told here."""
+"""Local representation of errors from other nodes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedErr
 class RemoteError(CwError):
     """{told}"""
 
-    # What the class of the error says is fixed; what this one says came over the wire.
+    # An error class normally fixes these values; here they come over the wire.
 
     exit_code = ExitCode.INTERNAL
 
@@ -29,7 +29,7 @@ class RemoteError(CwError):
 
 
 def error_document(error: BaseException) -> dict[str, Any]:
-    """An error as it is told to others, and as `--json` prints it."""
+    """An error as it is sent to others, and as `--json` prints it."""
     if isinstance(error, OSError):
         error = SystemFailedError(error)
     if not isinstance(error, CwError):
@@ -48,7 +48,7 @@ def to_text(error: BaseException) -> str:
 
 
 def from_text(text: str, node: str) -> CwError:
-    """:param text: of :func:`to_text` on that node."""
+    """:param text: from :func:`to_text` on that node."""
     try:
         return RemoteError(json.loads(text), node)
     except (ValueError, KeyError, TypeError):

@@ -14,12 +14,12 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
 SERVICE = "cw_snapshot.v1.Agent"
 PROTOCOL = 4
-"""Of `agent.proto`; its head says when it grows."""
+"""The version of `agent.proto`, whose header says when to raise it."""
 KEEPALIVE = (
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
-    # Else 60 s where the peer's kernel still acknowledges, but the peer hangs: what counts for the answer to
-    # a ping is the longer of the two (grpc 1.85, measured).
+    # Otherwise it takes 60 s to detect a hung peer whose kernel still acknowledges: the longer of the two
+    # timeouts applies to a ping (grpc 1.85, measured).
     ("grpc.http2.ping_timeout_ms", 5_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
@@ -27,8 +27,8 @@ KEEPALIVE = (
     ("grpc.max_receive_message_length", 64 << 20),
     ("grpc.max_send_message_length", 64 << 20),
 )
-"""A peer that vanished without a word is noticed within 15 s while nothing is sent; phases have their
-own, shorter deadlines."""
+"""A peer that vanished silently is noticed within 15 s while nothing is sent; phases have their own, shorter
+deadlines."""
 
 _UNARY: dict[str, tuple[Any, Any]] = {
     "Describe": (wire.DescribeRequest, wire.NodeFacts),
@@ -41,11 +41,11 @@ _UNARY: dict[str, tuple[Any, Any]] = {
 
 
 PLAN_PROTOCOL = 4
-"""Of a look at what a take would find."""
+"""The protocol version that a take's plan needs."""
 
 
 def needed_protocol(*, gpu: bool) -> int:
-    """Of a take or a restore: older agents do those that they know.
+    """The version that a take or restore needs. Older agents still run the operations they know.
 
     :param gpu: the job may use GPUs.
     """
@@ -77,7 +77,7 @@ Guarded = Callable[[Callable[[Any], Any]], Callable[[Any, grpc.ServicerContext],
 def handler(servicer: Servicer, guarded: Guarded) -> grpc.GenericRpcHandler:
     """The handler of a server.
 
-    :param guarded: wraps each unary method: who may call it, and how its errors are told.
+    :param guarded: wraps each unary method: who may call it, and how its errors are reported.
     """
     methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
         name: grpc.unary_unary_rpc_method_handler(

@@ -240,7 +240,7 @@ def test_the_file_is_read_again(world: World) -> None:
     async def test(_: Runner) -> None:
         await world.until(lambda: any("protected by policy all" in line for line in world.told))
         world.file.write_text("version: 7\n")
-        await world.until(lambda: any("go on to count" in line for line in world.told))
+        await world.until(lambda: any("policies still apply" in line for line in world.told))
         world.file.write_text(POLICY + "parallel: 7\n")
         await world.until(lambda: any("there is no store" in line for line in world.told))
         looks = world.looks
