@@ -152,7 +152,7 @@ def test_takes_that_wait_for_each_other_are_told(world: World, monkeypatch: pyte
         await world.until(lambda: len(world.begun) == 3)
 
     world.run(test)
-    assert len([line for line in world.told if "late: 1 takes" in line]) == 1
+    assert len([line for line in world.told if "late: at most 1 takes" in line]) == 1
 
 
 def test_what_it_remembers_survives_it(world: World) -> None:
