@@ -95,6 +95,7 @@ class NodeRestore:
     :param addresses: maps the earlier allocation's addresses to new ones.
     :param until: the job is killed when the process with this pid exits.
     :param user: as in :func:`privileges.owner_of`.
+    :param number: of the tree in its job.
     :param trust: grant whatever uids, capabilities and modes the snapshot asks for.
 
     `name`, `log`, `status` and `limits` may be left out for a plan only.
@@ -115,11 +116,13 @@ class NodeRestore:
         until: int | None = None,
         user: str | None = None,
         trust: bool = False,
+        number: int = 0,
     ) -> None:
         self._metadata = metadata
         self._until = until
         self._user = user
         self._trust = trust
+        self._number = number
         self._pids: dict[int, int] = {}
         """Maps the pids in the images to pids in our namespace."""
         self._addresses = addresses or AddressMap({})
@@ -186,7 +189,7 @@ class NodeRestore:
         self._place_decisions = place_restore.decide_all(self._places)
         decisions = [*self._decisions, *self._place_decisions]
         refuse_if_needed(decisions)
-        made = [d.record for d in self._decisions if d.creates]
+        made = [d.record for d in self._decisions if d.creates and not d.record.our_launcher]
         self._need_trust(privileges.of_plan(self._metadata, made, self.owner))
         return findings, decisions
 
@@ -211,10 +214,18 @@ class NodeRestore:
         for sink in self._image_sinks:
             sink.close()
         self._need_trust(privileges.of_images(self._images, self.owner))
+        ghosts.set_apart(self._images, self._number)
         self._ghosts = ghosts.names(self._images)
         ghosts.remove(self._ghosts)  # left by a killed restore
         place_restore.make(self._places, self._place_decisions, self.notes)
-        edits = apply(self._decisions, pour=pour, redirect_to=redirect_to, tag=tag, notes=self.notes)
+        edits = apply(
+            self._decisions,
+            pour=pour,
+            redirect_to=redirect_to,
+            tag=tag,
+            notes=self.notes,
+            own=self._status.parent,
+        )
         edit_images(self._images, edits)
         self.notes += mended_images.before_restore(self._images)
         place_restore.forget_modes(self._images)

@@ -48,7 +48,9 @@ class TakenFiles:
         needed += place_evidence.imaged(images)
         self.places = place_evidence.read(needed, self._root, job.began, self._evidence.records)
         outputs = outputs_of(job.stdio)
-        carried = [r for r in self._evidence.records if r.carried and r.path not in outputs]
+        carried = [
+            r for r in self._evidence.records if r.carried and not r.our_launcher and r.path not in outputs
+        ]
         self._privileges = privileges.findings(images, carried, job.uid)
         return self._evidence.carried
 

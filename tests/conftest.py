@@ -13,6 +13,7 @@ from hypothesis import settings
 from tests import criu_variants
 from tests.criu_variants import USUAL, VARIANTS, Variant
 from tests.engine import Engine, require_criu
+from tests.shared import shared
 
 _CHOSEN = pytest.StashKey[Variant]()
 

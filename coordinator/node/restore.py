@@ -109,6 +109,7 @@ class RestoreWork(Work):
             until=step_daemon(),
             user=self._record.get("user"),
             trust=order.trust,
+            number=order.tree,
             addresses=AddressMap(new.own, new.peers, new.endpoints) if new else None,
         )
         self._node, self._reader = node, reader

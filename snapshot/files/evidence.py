@@ -100,8 +100,14 @@ def carried_at_stop(records: Iterable[FileRecord], in_memory: Collection[int]) -
 
 def carried_later(records: Iterable[FileRecord]) -> list[FileRecord]:
     """The volatile files to copy after the pause. The newest come first: those the job made itself."""
-    wanted = [r for r in leading(records) if is_volatile(r.path) and not r.carried and r.times_tell]
-    return _within(sorted(wanted, key=lambda r: (r.append, -r.mtime_ns)), _VOLATILE_TOTAL_BYTES)
+    wanted = [
+        r
+        for r in leading(records)
+        if (is_volatile(r.path) or r.our_launcher) and not r.carried and r.times_tell
+    ]
+    return _within(
+        sorted(wanted, key=lambda r: (not r.our_launcher, r.append, -r.mtime_ns)), _VOLATILE_TOTAL_BYTES
+    )
 
 
 def _within(records: Iterable[FileRecord], budget: int) -> list[FileRecord]:

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import os
 import shutil
+import stat
 import struct
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.files.records import absolute
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, absolute
 from cw_snapshot.snapshot.kernel.trusted_paths import hold
 
 _GHOST = 1
@@ -61,6 +62,22 @@ def names(folder: Path) -> list[Path]:
         for e in entries
         if e.id in remaps and e.HasField("reg")
     ]
+
+
+def set_apart(folder: Path, tree: int) -> None:
+    """Give the deleted files of one tree names of their own. criu revives a ghost under its old name, so
+    trees that share a file system would collide there.
+
+    :param tree: its number in the job; the first keeps the names.
+    """
+    if not tree or not (deleted := images.remapped(folder)):
+        return
+    suffix, entries = f".tree{tree}", images.load(folder / "files.img", "fdinfo", "file_entry")
+    for reg in (e.reg for e in entries if e.id in deleted and stat.S_ISREG(e.reg.mode)):
+        # A name that is not UTF-8 comes as bytes, and can't be written back.
+        if isinstance(reg.name, str) and not absolute(reg.name).startswith(KERNEL_S_OWN):
+            reg.name = reg.name.removesuffix(suffix) + suffix
+    images.store(folder / "files.img", entries)
 
 
 def _reachable(path: Path) -> Path:

@@ -58,6 +58,12 @@ class FileRecord:
         return bool(self.flags & images.O_APPEND)
 
     @property
+    def our_launcher(self) -> bool:
+        """Whether it is cw-ranks, the one program of ours within a job. Every installation has another build
+        of it, so snapshots carry it."""
+        return self.path.endswith("/native/cw-ranks") and not self.writable
+
+    @property
     def sequential(self) -> bool:
         """Whether the job writes at its end."""
         return self.writable and not self.mapped and (self.append or self.pos >= self.size)

@@ -40,11 +40,18 @@ class ImageEdit:
 
 
 def apply(
-    decisions: Sequence[Decision], *, pour: PourFile, redirect_to: Path | None, tag: str, notes: list[str]
+    decisions: Sequence[Decision],
+    *,
+    pour: PourFile,
+    redirect_to: Path | None,
+    tag: str,
+    notes: list[str],
+    own: Path | None = None,
 ) -> dict[int, ImageEdit]:
     """Bring the files into the state that was decided.
 
     :param tag: goes into the names of the backups saved next to a file.
+    :param own: the incarnation's folder, which gets the snapshot's cw-ranks.
     :param notes: receives a line for each action immediately, because the next one may fail.
     :returns: what must change in the images, by file id.
     """
@@ -55,6 +62,8 @@ def apply(
         if decision.act is Act.USE:
             continue
         moved = redirected(record, redirect_to) if decision.act is Act.REDIRECT and redirect_to else None
+        if decision.act is Act.REDIRECT and record.our_launcher and own is not None:
+            moved = own / "native" / "cw-ranks"
         if record.path not in done:
             done.add(record.path)
             notes += _change(decision, moved or Path(record.path), pour, tag)

@@ -127,6 +127,8 @@ def decide(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind = Ki
         return Decision(record, Act.REFUSE, now.obstacle or f"it is {now.other_kind} now")
     if kind is Kind.OWN_LOG:  # stays where `logs` looks for it, whatever the policy
         return Decision(record, Act.APPEND) if now.exists else _begin_anew(record)
+    if record.our_launcher and record.carried and (not now.exists or _difference(record, now)):
+        return Decision(record, Act.REDIRECT, "another version of cw-snapshot is installed")
     if record.writable and policy is FilePolicy.REDIRECT:
         return _redirect(record, now, kind)
     if not now.exists:

@@ -184,6 +184,14 @@ def _foreign_device(target: str) -> bool:
 
 
 def _about_state(one: ProcessFacts, who: str) -> Iterator[Finding]:
+    with suppress(OSError):  # it has just exited
+        if (program := os.readlink(procfs.PROC / str(one.member.pid) / "exe")).startswith("/memfd:"):
+            yield _refuse(
+                "memfd-program",
+                "a process runs a program from a memfd, which criu dumps but can't restore",
+                f"{who} exe -> {program}",
+                "run the program from a file",
+            )
     if one.status.get("TracerPid", "0") != "0":
         yield _refuse(
             "traced",

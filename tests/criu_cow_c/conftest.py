@@ -8,6 +8,7 @@ import pytest
 
 from cw_snapshot.snapshot.native import native_dir
 from tests.build import WARNINGS, compile_c
+from tests.shared import shared
 
 SOURCES = Path(__file__).parents[2] / "criu_cow_c"
 HERE = Path(__file__).parent

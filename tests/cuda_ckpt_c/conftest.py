@@ -12,6 +12,7 @@ from tests import fake_gpu
 from tests.build import compile_c
 from tests.criu_cow_c.conftest import SANITIZERS
 from tests.engine import eventually
+from tests.shared import shared
 
 PROGRAM = ("cw-gpu.c", "session.c", "gate.c", "worker.c", "cwcuda.c")
 

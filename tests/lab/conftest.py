@@ -14,6 +14,7 @@ from cw_snapshot.lab import labs
 from cw_snapshot.lab.labs import Lab, LabNotFoundError
 from tests.engine import Engine
 from tests.lab.cluster import EXCHANGE, TRAINING, Cluster, Program, by_step
+from tests.shared import shared
 
 MakeLab = Callable[..., Lab]
 Losses = dict[int, dict[str, str]]

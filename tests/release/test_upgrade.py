@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 
+from cw_snapshot.snapshot.native import native_dir
 from tests.engine import Engine, eventually
-from tests.release.installation import TODAY, Command, Installation, build_release
+from tests.release.installation import RELEASE, TODAY, Command, Installation, build_release
 from tests.release.scenario import NODES
+from tests.shared import shared
 
 pytestmark = pytest.mark.root
 
@@ -19,12 +23,15 @@ COUNTER = (
 )  # fmt: skip
 SWAPPED = ("--nodes", "n2,n1")
 RANKS = ("--nproc-per-node", "1")
-"""Makes cw-ranks a part of the job. An upgrade replaces that file, which has two known limits: earlier
-snapshots are refused (`files-differ`), and trees that share a file system race to recreate it."""
+"""Makes cw-ranks a part of the job. An upgrade replaces that file."""
 
 
 @pytest.fixture(scope="session")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    if subprocess.run(
+        ["git", "-C", Path(__file__).parent, "cat-file", "-e", RELEASE], check=False
+    ).returncode:
+        pytest.skip(f"this copy lacks the release {RELEASE}: `git fetch --unshallow` brings it")
     return build_release(tmp_path_factory.mktemp("release"))
 
 
@@ -79,6 +86,28 @@ def test_an_upgrade_beneath_running_agents(installation: Installation, installed
         installed("stop", "job")
         installed("restore", old, *NODES)
         assert_counts_on(installed.engine, 2)
+
+
+@pytest.mark.lab
+def test_trees_that_share_a_replaced_file(installation: Installation, installed: Command) -> None:
+    with installed.lab():
+        installed("run", "--job-id", "job", *NODES, *RANKS, "--", *COUNTER)
+        assert_counts_on(installed.engine, 2)
+        installation.upgrade()
+        take_and_restore(installed, *SWAPPED)
+
+
+def test_a_snapshot_of_today_survives_the_next_upgrade(engine: Engine, lasting: Path) -> None:
+    native = shutil.copytree(native_dir(), lasting / "native")
+    engine.environment["CW_SNAPSHOT_NATIVE_DIR"] = str(native)
+    engine.job("job", COUNTER, *RANKS)
+    assert_counts_on(engine, 1)
+    for _ in range(2):
+        engine.take("job", "--stop")
+        (native / "cw-ranks").unlink()
+        shutil.copy("/bin/true", native / "cw-ranks")
+        engine.restore("latest:job")
+        assert_counts_on(engine, 1)
 
 
 @pytest.mark.lab

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.engine import Engine, losses, steps
+from tests.shared import shared
 
 TRAINING = ("--steps", "300", "--width", "256")
 

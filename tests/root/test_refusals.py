@@ -129,6 +129,17 @@ def test_a_tcp_connection_to_the_outside_is_told(engine: Engine) -> None:
             assert f"127.0.0.1:{port}" in finding["evidence"]
 
 
+def test_a_program_in_a_memfd_is_refused(engine: Engine) -> None:
+    code = (
+        "import os; fd = os.memfd_create('sh'); os.write(fd, open('/bin/sh', 'rb').read())\n"
+        "os.execve(fd, ['sh', '-c', 'echo; exec 3<>fifo; read line <&3'], {})"
+    )
+    os.mkfifo(engine.folder / "fifo")
+    engine.job("packed", [sys.executable, "-c", code])
+    eventually("it runs", lambda: engine.log("packed"))
+    assert [(f["code"], f["severity"]) for f in engine.findings("packed")] == [("memfd-program", "refusal")]
+
+
 def test_a_file_in_memory_that_is_too_large_is_refused(engine: Engine) -> None:
     path = Path(f"/dev/shm/cw-large-{os.getpid()}")
     code = f"import time\nf = open({str(path)!r}, 'wb'); f.truncate(1 << 45)\n"
