@@ -86,8 +86,9 @@ def lasting() -> Iterator[Path]:
 
 
 @pytest.fixture(scope="session")
-def built(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Path]]:
+@shared
+def built(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """Compiled test jobs, by name."""
     from tests.build import build_jobs
 
-    yield build_jobs(tmp_path_factory.mktemp("jobs"))
+    return build_jobs(tmp_path_factory.mktemp("jobs"))

@@ -25,6 +25,7 @@ def build(name: str, folder: Path, *sources: str, options: tuple[str, ...] = SAN
 
 
 @pytest.fixture(scope="session")
+@shared
 def drivers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """Programs that call single C parts, with sanitizers; and a target for them, without."""
     folder = tmp_path_factory.mktemp("drivers")
@@ -46,6 +47,7 @@ def no_leak_check(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(scope="session", params=["installed", "sanitized"])
+@shared
 def programs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with cw-init, cw-keeper and cw-ranks."""
     if request.param == "installed":

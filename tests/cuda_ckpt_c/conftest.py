@@ -18,11 +18,13 @@ PROGRAM = ("cw-gpu.c", "session.c", "gate.c", "worker.c", "cwcuda.c")
 
 
 @pytest.fixture(scope="session")
+@shared
 def fakes(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     return fake_gpu.build(tmp_path_factory.mktemp("fakes"))
 
 
 @pytest.fixture(scope="session", params=["installed", "sanitized"])
+@shared
 def cw_gpu(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     if request.param == "installed":
         return native_dir() / "cw-gpu"

@@ -65,10 +65,12 @@ def undisturbed_losses(folder: Path, program: Program, ranks: int = 2) -> Losses
 
 
 @pytest.fixture(scope="session")
+@shared
 def undisturbed_training(tmp_path_factory: pytest.TempPathFactory) -> Losses:
     return undisturbed_losses(tmp_path_factory.mktemp("undisturbed"), TRAINING)
 
 
 @pytest.fixture(scope="session")
+@shared
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Losses:
     return undisturbed_losses(tmp_path_factory.mktemp("undisturbed"), EXCHANGE)

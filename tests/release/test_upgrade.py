@@ -27,6 +27,7 @@ RANKS = ("--nproc-per-node", "1")
 
 
 @pytest.fixture(scope="session")
+@shared
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     if subprocess.run(
         ["git", "-C", Path(__file__).parent, "cat-file", "-e", RELEASE], check=False

@@ -27,6 +27,7 @@ def compare(found: list[str], reference: list[str]) -> int:
 
 
 @pytest.fixture(scope="session")
+@shared
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[int, list[str]]:
     """The lines of each rank."""
     folder = tmp_path_factory.mktemp("undisturbed")
