@@ -6,7 +6,7 @@ GPU memory moves to host memory before the usual take, and back after it:
     stop      SIGSTOP; the threads that were held go into it
     go        held again -> SIGCONT -> restore ALL -> unlock ALL
 
-Everything between is the take of a tree without GPUs, and such trees never come here. On several nodes
+Everything between is the take of a tree without GPUs, and such trees never come here.
 `prepare`, `lock` and `hold` are called before `open`, and `restore` and `release` instead of `go`, each once
 all nodes have finished the previous step.
 """
@@ -69,7 +69,6 @@ class GpuNodeTake(NodeTake):
     _lost: CwError | None = None
     """The GPU state is lost. We report it at the end, because the snapshot may still become durable."""
     _ended = False
-    _prepared = False
     _restored = False
     _copy = timedelta()
     _begun = _locked = _held = 0.0
@@ -105,7 +104,6 @@ class GpuNodeTake(NodeTake):
                 self._gpu = backend(users, self._guard_log)
                 self._gpu.prepare(PREPARE)
         self._to_restore = self._gpu.for_restore()
-        self._prepared = True
 
     def _copy_limit(self) -> timedelta:
         return gpu_copy(sum(gpu.used for gpu in self._gpus), self._limits.gpu_seconds_per_byte)
@@ -127,13 +125,6 @@ class GpuNodeTake(NodeTake):
             raise GpuStepFailedError(step="checkpoint", evidence=[f"pid {pid} {what}" for pid in left])
         self._wanted = gpu_inventory.released(self._gpus, self._gpu.inventory())
         self._held = time.monotonic()
-
-    def open(self) -> None:
-        if not self._prepared:
-            self.prepare()
-            self.lock()
-            self.hold()
-        super().open()
 
     def stop(self) -> None:
         if self._guard is not None:

@@ -70,18 +70,19 @@ class Conductor:
     ) -> Conducted:
         """The whole operation: :meth:`run`, conclude, :meth:`settle`. Failures are in the result.
 
-        :param conclude: called after the last yes, safe from signals; returns `durable` for the members.
+        :param conclude: called after the last yes; returns `durable` for the members.
         """
         try:
             try:
                 self.run(before)
+                agreed = self._barrier.outcome is Outcome.DONE and self.result.raised is None
+                durable = agreed and conclude(self.result)
             finally:
                 ignore_signals()
-            if self._barrier.outcome is Outcome.DONE:
-                self.result.raised = None  # a signal after the last vote is too late
-                self._links.finish(durable=conclude(self.result))
+            if agreed:
+                self._links.finish(durable=durable)
         except Exception as error:
-            self.result.raised = error
+            self.result.raised = self._links.cause = error
         finally:
             self.result.silent = self.settle(settling)
         return self.result
@@ -96,7 +97,7 @@ class Conductor:
         try:
             self._run(before)
         except InterruptedBySignalError as error:
-            self.result.raised = error
+            self.result.raised = self._links.cause = error
             self._give_up(f"the command was {error.message[:1].lower()}{error.message[1:].rstrip('.')}")
         except BaseException:
             self._give_up("the coordinator gave up")

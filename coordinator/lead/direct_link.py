@@ -50,6 +50,6 @@ class DirectLink(Links):
         if not self._over:
             self._over = True
             try:
-                self.work.undo(self.error)
+                self.work.undo(self.error or self.cause)
             except Exception as worse:
                 self.error = worse

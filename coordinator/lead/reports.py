@@ -166,7 +166,7 @@ class RestoreReport:
         seconds = dict(self.phase_durations) if self.incarnation else {}  # a plan has none
         if Phase.COMPLETE in seconds:
             seconds["go"] = round(seconds["go"] + seconds.pop(Phase.COMPLETE), 6)
-        unknown: Facts = {"pid": 0, "log": "", "owner": 0, "uids": []}
+        unknown: Facts = {"pid": 0, "log": "", "owner": None, "uids": []}
         return (
             common | {key: facts.get(key, none) for key, none in unknown.items()} | {"phase_seconds": seconds}
         )

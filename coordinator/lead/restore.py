@@ -77,7 +77,7 @@ def restore(
 def _refuse_if_original_runs(commit: Commit) -> None:
     """`take --pid` leaves no job record, so search for the root process itself."""
     original = commit.summary.get("original")
-    if original and lives(**original):
+    if original and lives(**{"space": commit.summary.get("original_space", 0), **original}):
         raise OriginalRunsError(snapshot=commit.snapshot, pid=original["pid"])
     job = commit.summary.get("job")  # of another state directory, or of a container that shares its folder
     if job and is_locked(Path(job["status"])):

@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.node.take_errors import NotEndedError, TakeAbortedE
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
 from cw_snapshot.coordinator.records.jobs import check_identity
-from cw_snapshot.coordinator.signals import InterruptedBySignalError
+from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals
 from cw_snapshot.storage.broker import LocalBroker
 from cw_snapshot.storage.commit import Commit, NodeManifest
 from cw_snapshot.storage.index import ChunkIndex
@@ -79,6 +79,7 @@ def _take(request: TakeRequest, site: Site, repository: Repository, report: Take
         site.stage("commit")
         _collect(request, site, done, report)
         report.snapshot = _commit(request, site, repository, index, report).snapshot
+        ignore_signals()
         report.durable_seconds = round(time.monotonic() - site.begun, 3)
         return not obstacles(report.findings)
 

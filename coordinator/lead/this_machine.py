@@ -115,7 +115,9 @@ class ThisMachine(Site):
         summary = {
             "take": {key: document[key] for key in kept},
             "processes": report.processes,
-            "original": facts["original"],
+            # 0.1.0 fails on a field of "original" that it does not know.
+            "original": {key: value for key, value in facts["original"].items() if key != "space"},
+            "original_space": facts["original"]["space"],
             "job": facts["record"],
         }
         return facts["record"]["incarnation"] if facts["record"] else 0, summary
@@ -143,8 +145,9 @@ class ThisMachine(Site):
 
     @contextmanager
     def landing(self, request: RestoreRequest, commit: Commit, repository: Repository) -> Iterator[Landing]:
-        known = self.store.find(commit.job).record.incarnation if self.store.knows(commit.job) else 0
-        yield Landing(self.nodes, max(commit.incarnation, known) + 1 if self.op else 0)
+        yield Landing(
+            self.nodes, self.store.free_incarnation(commit.job, commit.incarnation + 1) if self.op else 0
+        )
 
     def raise_restore_failure(self, job: str, done: Conducted, landing: Landing) -> None:
         if error := self._link.error or done.raised:

@@ -202,7 +202,10 @@ class RestoreWork(Work):
         # A whole job may end at once; a part of one must not.
         if self._order.addresses is not None and self._store.find(record.id).state is not JobState.RUNNING:
             raise RestoredTreeEndedError(evidence=[f"pid {record.init}", f"log {record.log}"])
-        node.end()
+        try:
+            node.end()
+        except OSError as error:  # no reason to kill a job that runs
+            node.notes.append(f"work files are left, which `cw-snapshot doctor --fix` removes: {error}")
         self.stopped_since = None
         if not (self._record.get("log") or node.uses_log):
             node.notes.append("the job's output goes where it went before, not to its log")

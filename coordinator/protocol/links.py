@@ -56,6 +56,8 @@ class Links(ABC):
 
     epoch: int
     inbox: queue.Queue[Arrived]
+    cause: Exception | None = None
+    """What stopped the lead. A member in this process adds its evidence to it."""
 
     @abstractmethod
     def tell(self, phase: Phase) -> None:

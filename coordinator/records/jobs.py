@@ -242,14 +242,17 @@ class JobStore:
         :raises JobRunsError: it is running.
         """
         self.refuse_if_running(job)
+        incarnation = self.free_incarnation(job, least)
+        return incarnation, make_private(self.folder(job) / str(incarnation))
+
+    def free_incarnation(self, job: str, least: int) -> int:
+        """The first number from `least` on that no earlier incarnation, or failed start, has used."""
         incarnation = least
         with suppress(JobNotFoundError):
             incarnation = max(least, self.find(job).record.incarnation + 1)
-        folder = self.folder(job) / str(incarnation)
-        while folder.exists():  # left by a start that failed
+        while (self.folder(job) / str(incarnation)).exists():
             incarnation += 1
-            folder = self.folder(job) / str(incarnation)
-        return incarnation, make_private(folder)
+        return incarnation
 
     def save(self, record: JobRecord) -> None:
         make_private(self.folder(record.id))

@@ -69,8 +69,8 @@ class Operation:
         try:
             if log is None:
                 return
-            # If criu runs as the job's user, that user owns the folder, so follow no links.
             with open_log(log) as source, (self.folder / log.name).open("wb") as target:
+                os.fchmod(target.fileno(), 0o600)
                 shutil.copyfileobj(source, target)
             told = f"criu's log: {self.folder / log.name}"
         except FileNotFoundError:

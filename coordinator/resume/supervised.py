@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.lead.finding import site_of, site_on
 from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.lead.restore import restore
 from cw_snapshot.coordinator.lead.site import Quiet, Site
 from cw_snapshot.coordinator.lead.take import take
+from cw_snapshot.coordinator.lead.this_machine import ThisMachine
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
 from cw_snapshot.coordinator.records.cluster_records import JobRecords
 from cw_snapshot.coordinator.records.jobs import JobState, wait
@@ -62,8 +62,8 @@ class Supervised(ABC):
         return []
 
     @abstractmethod
-    def _site(self) -> Site:
-        """Where it is to be restored."""
+    def _site(self, *, running: bool) -> Site:
+        """Where it is `running`, or else where to restore it."""
 
     @abstractmethod
     def refuse_if_running(self) -> None:
@@ -72,7 +72,7 @@ class Supervised(ABC):
     def restore(self, ref: SnapshotRef) -> None:
         """Bring it back, or raise and leave nothing behind."""
         request = RestoreRequest(ref, self.files.policy, self.files.folder, self._given_up)
-        report = restore(request, self._site(), self.repository, Quiet())
+        report = restore(request, self._site(running=False), self.repository, Quiet())
         self.log_begin = report.log_begin
         for line in report.notes:
             self.tell(f"note: {line}")
@@ -92,7 +92,7 @@ class Supervised(ABC):
     def expected(self) -> float | None:
         """After how many seconds a snapshot would be durable, as far as that is known."""
         try:
-            return site_of(self._take, self._store, self.settings).expected_durable(self._take)
+            return self._site(running=True).expected_durable(self._take)
         except CwError:  # it has just ended
             return None
 
@@ -102,7 +102,7 @@ class Supervised(ABC):
 
     def save(self) -> str:
         """Take it, and end it once that is durable; returns the snapshot's id."""
-        report = take(self._take, site_of(self._take, self._store, self.settings), self.repository, Quiet())
+        report = take(self._take, self._site(running=True), self.repository, Quiet())
         for finding in together(report.findings):
             self.tell(f"warning: {finding}")
         for remark in report.notes:
@@ -129,8 +129,8 @@ class OnThisNode(Supervised):
     tell: Tell
     log_begin: int | None = 0
 
-    def _site(self) -> Site:
-        return site_on(None, self._store, self.settings)
+    def _site(self, *, running: bool) -> Site:
+        return ThisMachine(self._store, self.settings)
 
     def refuse_if_running(self) -> None:
         self._store.refuse_if_running(self.request.job)

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from cw_snapshot.coordinator.lead import cluster_jobs, cluster_wait
+from cw_snapshot.coordinator.lead.agent_site import AgentSite
 from cw_snapshot.coordinator.lead.cluster import Cluster
-from cw_snapshot.coordinator.lead.finding import site_on
 from cw_snapshot.coordinator.lead.site import Site
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.protocol import deadlines
@@ -49,8 +49,8 @@ class OnNodes(Supervised):
     def _given_up(self) -> list[str]:
         return [n for n in self.cluster.nodes if n not in self.nodes] if self.started_again else []
 
-    def _site(self) -> Site:
-        return site_on(self.nodes, self._store, self.settings)
+    def _site(self, *, running: bool) -> Site:
+        return AgentSite(self._store, self.settings, self._job.nodes if running else self.nodes, self.cluster)
 
     def refuse_if_running(self) -> None:
         job = self.request.job

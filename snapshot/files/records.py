@@ -61,7 +61,9 @@ class FileRecord:
     def our_launcher(self) -> bool:
         """Whether it is cw-ranks, the one program of ours within a job. Every installation has another build
         of it, so snapshots carry it."""
-        return self.path.endswith("/native/cw-ranks") and not self.writable
+        return self.path.endswith("/native/cw-ranks") and not (
+            self.writable or self.uid or self.mode & 0o6000
+        )
 
     @property
     def sequential(self) -> bool:

@@ -194,7 +194,8 @@ def take_of(node: GpuNodes, name: str = "first") -> Take:
 
 def stopped(node: GpuNodes) -> Take:
     taking = take_of(node)
-    taking.open()
+    for step in (taking.prepare, taking.lock, taking.hold, taking.open):
+        step()
     taking.stop()
     return taking
 

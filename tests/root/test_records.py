@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import errno
+import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.lead.requests import RestoreRequest
+from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.lead.restore import restore
 from cw_snapshot.coordinator.lead.site import Quiet
+from cw_snapshot.coordinator.lead.take import take
 from cw_snapshot.coordinator.lead.this_machine import ThisMachine
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
+from cw_snapshot.coordinator.node.take_errors import TakeAbortedError
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs import JobRecord
 from cw_snapshot.coordinator.settings import Settings
@@ -94,3 +98,14 @@ def test_a_name_means_the_job_that_was_started_last(engine: Engine) -> None:
     engine.counter()
     for command in ("links", "logs", "take", "stop"):
         engine.ok(command, "counter")
+
+
+def test_a_commit_can_be_interrupted(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A store may hang there, while the job of a `take --stop` is frozen."""
+    engine.counter()
+    monkeypatch.setattr(Repository, "commit", lambda *_, **__: os.kill(os.getpid(), signal.SIGTERM))
+    site = ThisMachine(engine.store, Settings(engine.state, str(engine.repository)))
+    with pytest.raises(TakeAbortedError, match="SIGTERM"):
+        take(TakeRequest("counter", stop=True), site, Repository.open(engine.repository), Quiet())
+    engine.wait_lines("counter", 3)
+    engine.assert_clean()
