@@ -53,7 +53,7 @@ def test_what_nvidia_smi_says() -> None:
 
 def test_a_machine_without_nvidia_smi(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(NoInventoryError, match="free: ModuleNotFoundError: No module named 'pynvml'"):
+    with pytest.raises(NoInventoryError, match="ModuleNotFoundError: No module named 'pynvml'"):
         gpu_inventory.read()
     (tmp_path / "pynvml.py").write_text(
         """from types import SimpleNamespace
