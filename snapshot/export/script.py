@@ -16,6 +16,8 @@ from cw_snapshot.snapshot.files.place_evidence import Need
 from cw_snapshot.snapshot.files.records import FileRecord, leading
 
 _PERMISSIONS = 0o7777
+_PATHS_A_LINE = 256
+"""So many of the longest fit into the arguments of a program."""
 
 CARRIED = "carried"
 """The folder, next to the images, that holds the carried files."""
@@ -53,15 +55,14 @@ exec 8>running
 flock --nonblock 8 || fail "the job that was restored here is still running"
 rm -f rebuilt
 
-# direct PATH [UID...]: root follows no user's symbolic link, and what is there has one of these owners.
+# direct UID|UID PATH...: root follows no user's symbolic link, and what is there has one of these owners.
 direct() {{
-    path=$1 && shift
-    if namei -mo -- "$path" 2>/dev/null | grep '^ *lrwx' | grep -qv '^ *l[rwx]*  *root '; then
-        fail "$path leads through a user's symbolic link"
-    fi
-    [ $# != 0 ] && [ -e "$path" ] || return 0
-    uid=$(stat -L -c %u -- "$path")
-    case " $* " in *" $uid "*) ;; *) fail "$path belongs to uid $uid, and belonged to uid $1" ;; esac
+    uids=$1 && shift
+    found=$(namei -mo -- "$@" 2>/dev/null | grep -a '^ *lrwx' | grep -av '^ *l[rwx]*  *root ') &&
+        fail "a path of the job leads through a user's symbolic link: $found"
+    found=$(stat -L --printf '%n belongs to uid %u\\0' -- "$@" 2>/dev/null |
+        grep -azEv " ($uids)$" | tr '\\0' ' ')
+    [ -z "$found" ] || fail "$found(expected: $uids)"
 }}
 
 # trusted WHAT: more than the job's owner may do.
@@ -183,13 +184,26 @@ def script(tree: PlainTree) -> bytes:
     return os.fsencode(text)
 
 
+def _owner_lines(files: Sequence[FileRecord], places: Sequence[place_evidence.Place]) -> list[str]:
+    """Many paths a line: a process for each would take a second for a training's libraries."""
+    paths: dict[str, list[str]] = {}
+    for place in places:
+        paths.setdefault(f"{place.uid}|0" if place.mode else ".*", []).append(place.path)
+    for record in files:
+        public = not record.writable and record.mode & stat.S_IROTH
+        paths.setdefault(f"{record.uid}|0" if public else str(record.uid), []).append(record.path)
+    return [
+        " \\\n    ".join([f"direct {shlex.quote(uids)}", *map(shlex.quote, named[at : at + _PATHS_A_LINE])])
+        for uids, named in paths.items()
+        for at in range(0, len(named), _PATHS_A_LINE)
+    ]
+
+
 def _file_lines(tree: PlainTree) -> list[str]:
     """All checks, then all changes. Every word is quoted."""
     files, places = leading(tree.files), place_evidence.of_metadata(tree.metadata)
     checks = [shlex.join(["trusted", line]) for line in tree.privileges]
-    owners = {p.path: [p.uid, 0] if p.mode else [] for p in places}
-    owners |= {r.path: [r.uid] if r.writable or not r.mode & stat.S_IROTH else [r.uid, 0] for r in files}
-    checks += [shlex.join(["direct", path, *map(str, uids)]) for path, uids in owners.items()]
+    checks += _owner_lines(files, places)
     changes = [
         shlex.join(["folder", f"{p.mode & _PERMISSIONS or 0o700:o}", f"{p.uid}:{p.gid}", p.path])
         for p in places
