@@ -76,6 +76,8 @@ def _take(request: TakeRequest, site: Site, repository: Repository, report: Take
     report.local = site.tree_report
 
     def conclude(done: Conducted) -> bool:
+        if site.in_cluster:
+            ignore_signals()  # all nodes have stored their part: too much to throw away
         site.stage("commit")
         _collect(request, site, done, report)
         report.snapshot = _commit(request, site, repository, index, report).snapshot
