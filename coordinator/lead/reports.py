@@ -164,8 +164,7 @@ class RestoreReport:
             }
         facts = next(iter(self.node_facts.values()), {})
         seconds = dict(self.phase_durations) if self.incarnation else {}  # a plan has none
-        if Phase.COMPLETE in seconds:
-            seconds["go"] = round(seconds["go"] + seconds.pop(Phase.COMPLETE), 6)
+        seconds.pop(Phase.COMPLETE, None)  # mostly cleaning up, which this field never counted
         unknown: Facts = {"pid": 0, "log": "", "owner": None, "uids": []}
         return (
             common | {key: facts.get(key, none) for key, none in unknown.items()} | {"phase_seconds": seconds}
