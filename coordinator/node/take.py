@@ -125,14 +125,16 @@ class TakeWork(Work):
     def _preflight(self) -> Facts:
         """Refuse what can't be taken, while that costs the job nothing."""
         recover_dead_operations(self._root)
-        place, expectation, evidence = self._place, Expectation(self._order.job, self._settings), []
-        node, predicted = self._inspect(expectation)
+        place = self._place
+        # First: its threads have settled by the time of the pause.
         self._writer = tree_writer(
             place.repository(),
             place.broker,
             self._settings,
             lambda stats: place.progress(stats.seen_bytes, self._total),
         )
+        expectation, evidence = Expectation(self._order.job, self._settings), []
+        node, predicted = self._inspect(expectation)
         if self._order.collapse:
             place.stage("collapse")
             self.report.collapsing = expectation.collapse(node.tree, predicted)
