@@ -207,3 +207,19 @@ def test_eight_nodes(engine: Engine, make_lab: MakeLab, tmp_path_factory: pytest
     cluster.restore("latest:train", ",".join(f"n{n}" for n in (3, 4, 5, 6, 7, 8, 1, 2)))
     cluster.wait_steps(2)
     assert cluster.finish() == undisturbed_losses(tmp_path_factory.mktemp("undisturbed"), EXCHANGE, ranks=8)
+
+
+def test_resume_or_run_saves_on_notice_and_resumes_elsewhere(cluster: Cluster) -> None:
+    engine = cluster.engine
+    job = ["--job-id", "train", "--nproc-per-node", "1", "--", sys.executable, "-u", *cluster.program]
+    job += ["--out", cluster.out, "--slow-while", cluster.slow]
+    first = engine.start("resume-or-run", "--nodes", "n1,n2", "--on-signal", "USR1", *job, cwd=engine.folder)
+    try:
+        cluster.wait_steps(10)
+        first.send_signal(signal.SIGUSR1)
+        assert first.wait(120) == 75
+    finally:
+        first.kill()
+    resumed = engine.ok("resume-or-run", "--nodes", "n3,n4", "--detach", "--json", *job).json
+    assert [resumed["snapshot"]] == engine.snapshots()
+    cluster.wait_steps(3)

@@ -30,7 +30,7 @@ def place() -> Iterator[None]:
 
 
 @pytest.mark.every_criu
-@pytest.mark.parametrize("name", ["first", "encrypted"])
+@pytest.mark.parametrize("name", ["first", "encrypted", "places"])
 def test_it_counts_on(place: None, engine: Engine, name: str) -> None:
     if key_of(name).exists():
         shutil.copyfile(key_of(name), engine.encrypt())
