@@ -6,18 +6,27 @@ import grp
 import os
 import pwd
 import signal
+import socket
 import subprocess
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.kernel import procfs, trusted_paths
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.criu.options import NO_BREAKPOINTS
+from cw_snapshot.snapshot.criu.session import CriuSession, RestoringCriuDiedError
+from cw_snapshot.snapshot.kernel import procfs, tree, trusted_paths
 from cw_snapshot.snapshot.native import program
 
 OFFERED_STDIO = 100
 """Descriptors 100-102 of a restorer are stdin, stdout and stderr for criu's inherit_fd."""
+
+_CRIU_ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "XDG_RUNTIME_DIR": "/run", **NO_BREAKPOINTS}
 
 
 class LaunchFailedError(CwError):
@@ -47,6 +56,15 @@ class UnknownUserError(CwError):
     """
 
     exit_code = ExitCode.USAGE
+
+
+class TasksNotStoppedError(CwError):
+    """Restored tasks did not come back stopped; the half-made tree was removed.
+
+    Fix: report it with criu's log.
+    """
+
+    exit_code = ExitCode.ABORTED
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,26 +165,58 @@ def launch_job(
     return _start("run", [*options, f"--stdin={stdin}"], command, env=dict(environment), cwd=folder, stdin=0)
 
 
-def launch_restorer(
-    criu: Sequence[str],
+def start_restorer(
+    criu: Criu,
+    folder: Path,
     *,
     environment: Mapping[str, str],
-    pass_fds: Sequence[int],
     log: Path,
     status: Path,
-    root: int,
     last_pid: int,
     until: int | None = None,
-) -> Launched:
-    """Start a cw-init whose command is criu, which restores a tree as its sibling.
+) -> tuple[Launched, CriuSession, int]:
+    """Start a cw-init whose command is criu, which waits for the request to restore a tree as its sibling.
 
-    :param root: pid of the job root in the images.
-    :param last_pid: pids up to here are left to the restored tasks.
+    :param folder: the images.
+    :param last_pid: criu and its helpers take the pids after this one.
     :param until: as in :func:`launch_job`.
+    :returns: last of the three, criu's descriptor of `folder`.
     """
-    options = [*_outputs("The job", status, log), f"--root={root}", f"--last-pid={last_pid}"]
-    options += _until(until)
-    return _start("restore", options, criu, env=dict(environment), cwd="/", pass_fds=list(pass_fds))
+    root = images.tasks(folder)[0].ns_pid
+    options = [*_outputs("The job", status, log), f"--root={root}", f"--last-pid={last_pid}", *_until(until)]
+    images_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    told, fds = {**_CRIU_ENVIRONMENT, **environment}, [theirs.fileno(), images_fd]
+    try:
+        command = criu.command("swrk", str(theirs.fileno()))
+        session = CriuSession(
+            ours, what="restore the job", log=folder / "restore.log", death=RestoringCriuDiedError
+        )
+        return _start("restore", options, command, env=told, cwd="/", pass_fds=fds), session, images_fd
+    except BaseException:
+        ours.close()
+        raise
+    finally:
+        theirs.close()
+        os.close(images_fd)
+
+
+def stopped_tree(launched: Launched, root: int, limit: timedelta) -> tree.Tree:
+    """Wait until the tasks that criu has released are stopped. `root` is a pid in their namespace.
+
+    :raises TasksNotStoppedError: one runs or has died.
+    """
+    deadline = time.monotonic() + limit.total_seconds()
+    try:
+        restored = tree.find(host_pid(launched.init, root))
+        while any(procfs.read_stat(m.pid).state not in "Tt" for m in restored.living):
+            if time.monotonic() > deadline:
+                states = [f"pid {m.pid} is {procfs.read_stat(m.pid).state}" for m in restored.living]
+                raise TasksNotStoppedError(evidence=states)
+            time.sleep(0.0005)
+    except procfs.ProcessGoneError as error:
+        raise TasksNotStoppedError(evidence=[error.message]) from error
+    return restored
 
 
 def _outputs(command: str, status: Path, log: Path) -> list[str]:
@@ -192,6 +242,14 @@ def end_tree(launched: Launched) -> None:
     """Kill a tree immediately by killing its cw-init."""
     with suppress(ProcessLookupError):
         os.kill(launched.init, signal.SIGKILL)
+
+
+def wait_gone(launched: Launched, limit: timedelta) -> None:
+    """Wait until a tree's cw-init has exited, or for `limit`."""
+    deadline = time.monotonic() + limit.total_seconds()
+    with suppress(procfs.ProcessGoneError):
+        while time.monotonic() < deadline and procfs.read_stat(launched.init).state not in "ZX":
+            time.sleep(0.005)
 
 
 def host_pid(init: int, ns_pid: int) -> int:

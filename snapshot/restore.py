@@ -1,10 +1,11 @@
 """Restoring one tree: from images in memory to running tasks.
 
     plan      refuse with reasons before anything is made
+    start     optional: criu starts early, and pages can be staged for it (docs/internals/adoption.md)
     prepare   images into a folder, files of the job repaired
     skeleton  criu rebuilds the tree below a fresh cw-init and waits in post-restore; no connection sends
     unlock    connections may send: the other ends exist
-    sinks     where the pages go, while criu holds every task
+    sinks     where the pages go, while criu holds every task; or `fill`, for staged pages
     go        criu detaches, the tasks come back stopped, SIGCONT
     release   only if GPUs were used: calls to them and threads resume
 
@@ -16,9 +17,6 @@ with DataLoader workers crashed).
 from __future__ import annotations
 
 import os
-import signal
-import socket
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -26,11 +24,11 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import mended_images, platform_facts, privileges
+from cw_snapshot.snapshot import mended_images, platform_facts, privileges, skeleton
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
-from cw_snapshot.snapshot.criu.options import NO_BREAKPOINTS, restore_options
-from cw_snapshot.snapshot.criu.session import CriuSession, RestoringCriuDiedError
+from cw_snapshot.snapshot.criu.options import restore_options
+from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.describe import BEGAN
 from cw_snapshot.snapshot.files import ghosts, place_evidence, place_restore
 from cw_snapshot.snapshot.files.opened import OpenedFiles
@@ -42,27 +40,23 @@ from cw_snapshot.snapshot.files.survey import decide_all, outputs_of, refuse_if_
 from cw_snapshot.snapshot.findings import Finding, refusals, together
 from cw_snapshot.snapshot.guard import Guard
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.launch import OFFERED_STDIO, Launched, host_pid, launch_restorer
-from cw_snapshot.snapshot.memory import family_images
-from cw_snapshot.snapshot.memory.pages import Kept, ProcessSink
+from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.launch import (
+    OFFERED_STDIO,
+    Launched,
+    end_tree,
+    host_pid,
+    start_restorer,
+    stopped_tree,
+    wait_gone,
+)
+from cw_snapshot.snapshot.memory.pages import ProcessSink
+from cw_snapshot.snapshot.memory.staging import Staging
 from cw_snapshot.snapshot.network import listening
 from cw_snapshot.snapshot.network import lock as network_lock
 from cw_snapshot.snapshot.network.addresses import AddressMap, rewrite
 from cw_snapshot.snapshot.phases import RestoreLimits
-from cw_snapshot.snapshot.skeleton import (
-    append_to_log,
-    come_back_stopped,
-    forget_death_signal,
-    list_pages_of_all,
-    outside_pipes,
-    pid_floor,
-    rseq_areas,
-    used_pids,
-)
 from cw_snapshot.snapshot.work_folder import WorkFolder
-
-_ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "XDG_RUNTIME_DIR": "/run"}
-
 
 _NOWHERE = Path(os.devnull)
 
@@ -74,15 +68,6 @@ class RestoreRefusedError(CwError):
     """
 
     exit_code = ExitCode.REFUSED
-
-
-class TasksNotStoppedError(CwError):
-    """Restored tasks did not come back stopped; the half-made tree was removed.
-
-    Fix: report it with criu's log.
-    """
-
-    exit_code = ExitCode.ABORTED
 
 
 class NodeRestore:
@@ -97,6 +82,7 @@ class NodeRestore:
     :param user: as in :func:`privileges.owner_of`.
     :param number: of the tree in its job.
     :param trust: grant whatever uids, capabilities and modes the snapshot asks for.
+    :param table: the nftables table that locks the sockets, if it must outlive criu.
 
     `name`, `log`, `status` and `limits` may be left out for a plan only.
     """
@@ -117,8 +103,10 @@ class NodeRestore:
         user: str | None = None,
         trust: bool = False,
         number: int = 0,
+        table: str = "",
     ) -> None:
-        self._metadata = metadata
+        self._describe(metadata)
+        self._table = table
         self._until = until
         self._user = user
         self._trust = trust
@@ -137,28 +125,34 @@ class NodeRestore:
         self._went = False
         self._locked = False
         self._status = status
-        self._files = [FileRecord.from_json(record) for record in metadata["files"]]
-        self._decisions: list[Decision] = []
-        self._places = place_evidence.of_metadata(metadata)
-        self._place_decisions: list[Decision] = []
         self._image_sinks: list[FileSink] = []
         self._ghosts: list[Path] = []
-        self._sinks: list[ProcessSink] = []
+        self._sinks: dict[int, ProcessSink] = {}
+        self._staging: Staging | None = None
+        self._images_fd = -1
         self._session: CriuSession | None = None
         self.launched: Launched | None = None
         self.notes: list[str] = []
         self.uses_log = False
         """Whether `log` receives output that used to go to a pipe outside the tree."""
 
+    def _describe(self, metadata: Mapping[str, Any]) -> None:
+        self._metadata = metadata
+        self._files = [FileRecord.from_json(record) for record in metadata["files"]]
+        self._decisions: list[Decision] = []
+        self._places = place_evidence.of_metadata(metadata)
+        self._place_decisions: list[Decision] = []
+
     @property
-    def _images(self) -> Path:
+    def images(self) -> Path:
+        """The folder of criu's images."""
         assert self._work is not None, "image_sinks() comes first"
         return self._work.path / "images"
 
     @property
     def log(self) -> Path | None:
         """criu's log, until :meth:`end`."""
-        return self._images / "restore.log" if self._work is not None else None
+        return self.images / "restore.log" if self._work is not None else None
 
     @property
     def owner(self) -> int:
@@ -195,27 +189,51 @@ class NodeRestore:
 
     def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
         """Sinks for the streams that are criu's images; `streams` gives their sizes."""
-        self._work = WorkFolder(self._name)
-        self._guard = Guard(self._work, "restore", os.getpid(), give_up=self._limits.go, log=self._guard_log)
-        self._images.mkdir(mode=0o700)
-        folders = {"image": self._images, family_images.FOLDER: self._images / family_images.FOLDER}
-        made = {}
-        for name, size in streams.items():
-            kind, _, file_name = name.partition("/")
-            if folder := folders.get(kind):
-                folder.mkdir(mode=0o700, exist_ok=True)
-                made[name] = FileSink(folder / Path(file_name).name, size)
-        family_images.link(self._images)
-        self._image_sinks = list(made.values())
+        if self._work is None:
+            work = self._work = WorkFolder(self._name)
+            self._guard = Guard(work, "restore", os.getpid(), give_up=self._limits.go, log=self._guard_log)
+            self.images.mkdir(mode=0o700)
+        made = skeleton.image_sinks(self.images, streams)
+        self._image_sinks += made.values()
         return made
+
+    def _close_sinks(self) -> None:
+        while self._image_sinks:
+            self._image_sinks.pop().close()
+        while self._sinks:
+            self._sinks.popitem()[1].close()
+
+    def start(self) -> Staging:
+        """Start criu ahead of :meth:`skeleton`. The images may be earlier ones of a tree that still runs."""
+        self._staging = Staging()
+        self._launch(skeleton.distant_pid(skeleton.used_pids(self.images), procfs.pid_max()))
+        return self._staging
+
+    def _launch(self, last_pid: int) -> None:
+        assert self._guard is not None, "image_sinks() comes first"
+        self.launched, self._session, self._images_fd = start_restorer(
+            self._criu,
+            self.images,
+            environment={BEGAN: str(self._metadata.get("began", ""))},
+            log=self._output,
+            status=self._status,
+            last_pid=last_pid,
+            until=self._until,
+        )
+        self._guard.root(self.launched.init)
+
+    def renew(self, metadata: Mapping[str, Any]) -> None:
+        """Drop the images, to make room for later ones of the same tree. Staged pages stay."""
+        self._close_sinks()
+        skeleton.remove_images(self.images)
+        self._describe(metadata)
 
     def prepare(self, pour: PourFile, redirect_to: Path | None, tag: str) -> None:
         """Repair the job's files and adapt the images to them."""
-        for sink in self._image_sinks:
-            sink.close()
-        self._need_trust(privileges.of_images(self._images, self.owner))
-        ghosts.set_apart(self._images, self._number)
-        self._ghosts = ghosts.names(self._images)
+        self._close_sinks()
+        self._need_trust(privileges.of_images(self.images, self.owner))
+        ghosts.set_apart(self.images, self._number)
+        self._ghosts = ghosts.names(self.images)
         ghosts.remove(self._ghosts)  # left by a killed restore
         place_restore.make(self._places, self._place_decisions, self.notes)
         edits = apply(
@@ -226,95 +244,92 @@ class NodeRestore:
             notes=self.notes,
             own=self._status.parent,
         )
-        edit_images(self._images, edits)
-        self.notes += mended_images.before_restore(self._images)
-        place_restore.forget_modes(self._images)
-        forget_death_signal(self._images)
-        come_back_stopped(self._images)
-        list_pages_of_all(self._images)
-        rewrite(self._images, self._addresses)
+        edit_images(self.images, edits)
+        self.notes += mended_images.before_restore(self.images)
+        place_restore.forget_modes(self.images)
+        skeleton.forget_death_signal(self.images)
+        skeleton.come_back_stopped(self.images)
+        skeleton.list_pages_of_all(self.images)
+        rewrite(self.images, self._addresses)
 
     def skeleton(self) -> None:
         """Let criu rebuild the tree and hold it at post-restore."""
-        opened = OpenedFiles(self._images, self._files)
-        pipes = outside_pipes(self._images, self._metadata["stdio"])
+        opened = OpenedFiles(self.images, self._files)
+        pipes = skeleton.outside_pipes(self.images, self._metadata["stdio"])
         outputs = {pipe for pipe, fd in pipes.items() if fd}
         self.uses_log = bool(outputs)
-        append_to_log(self._images, outputs)
-        tasks = images.tasks(self._images)
-        used = used_pids(self._images)
-        images_fd = os.open(self._images, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        guard = self._guard
-        assert guard is not None, "image_sinks() comes first"
-        guard.table(images.run_id(self._images))
-        self._locked = True
-        network_lock.lock(self._images)
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        try:
-            self.launched = launch_restorer(
-                self._criu.command("swrk", str(theirs.fileno())),
-                environment={**_ENVIRONMENT, **NO_BREAKPOINTS, BEGAN: str(self._metadata.get("began", ""))},
-                pass_fds=[theirs.fileno(), images_fd],
-                log=self._output,
-                status=self._status,
-                root=tasks[0].ns_pid,
-                last_pid=pid_floor(used, procfs.pid_max()),
-                until=self._until,
-            )
-        except BaseException:
-            ours.close()
-            raise
-        finally:
-            theirs.close()
-            os.close(images_fd)
-        guard.root(self.launched.init)
-        self._session = CriuSession(
-            ours, what="restore the job", log=self._images / "restore.log", death=RestoringCriuDiedError
-        )
-        options = restore_options(images_fd, shell_job=self._metadata["shell_job"], log_level=self._log_level)
+        skeleton.append_to_log(self.images, outputs)
+        self._lock()
+        used = skeleton.used_pids(self.images)
+        if self.launched is None:
+            self._launch(skeleton.pid_floor(used, procfs.pid_max()))
+        assert self._session is not None and self.launched is not None
+        if self.launched.command in used:
+            raise skeleton.PidTakenError(pid=self.launched.command)
+        shell_job = self._metadata["shell_job"]
+        options = restore_options(self._images_fd, shell_job=shell_job, log_level=self._log_level)
+        layouts = skeleton.layouts(self.images)
         for pipe, fd in pipes.items():
             options.inherit_fd.add(key=pipe, fd=OFFERED_STDIO + fd)
         self._session.request("RESTORE", options)
         self._session.until("post-restore", self._limits.skeleton)
-        restored = tree.find(host_pid(self.launched.init, tasks[0].ns_pid))
+        restored = tree.find(host_pid(self.launched.init, images.tasks(self.images)[0].ns_pid))
         self._pids = {m.ns_pid: m.pid for m in restored.members}
         opened.check(self._pids)
+        for pid, layout in layouts.items():
+            self._sinks[pid] = ProcessSink(self._pids[pid], *layout)
+
+    def _lock(self) -> None:
+        assert self._guard is not None, "image_sinks() comes first"
+        self._guard.table(images.run_id(self.images))
+        self._locked = True
+        if self._table:
+            self._guard.lock_table(self._table)
+            network_lock.hold(self._table, self.images)
+        else:
+            network_lock.lock(self.images)
 
     def unlock(self) -> None:
         """Unlock the connections. Call it as soon as the other ends exist: while they are locked, the
         kernel's retransmission backoff keeps growing."""
-        network_lock.unlock(self._images)
+        if self._table:
+            network_lock.release(self._table)
+        else:
+            network_lock.unlock(self.images)
         self._locked = False
 
     def sinks(self) -> dict[str, ProcessSink]:
         """Where the pages of each process go, by stream name."""
-        made = {}
-        for task in images.tasks(self._images):
-            if images.has_memory(self._images, task.ns_pid):
-                kept = [Kept(start, size) for start, size in rseq_areas(self._images, task)]
-                mappings = images.vmas(self._images, task.ns_pid)
-                sink = ProcessSink(self._pids[task.ns_pid], mappings, kept)
-                made[f"pages/{task.ns_pid}"] = sink
-        self._sinks = list(made.values())
-        return made
+        return {f"pages/{pid}": sink for pid, sink in self._sinks.items()}
+
+    def fill(self, runs: Mapping[int, Runs] | None = None) -> None:
+        """After :meth:`skeleton`, complete the memory from the staging; see :meth:`Staging.fill`."""
+        assert self._staging is not None, "start() comes first"
+        self._staging.fill(self._sinks, runs)
+
+    def detach(self) -> tree.Tree:
+        """Let criu finish. The tasks stay stopped, and the sockets locked by `table`."""
+        assert self._session is not None and self.launched is not None
+        self._close_sinks()
+        self._session.answer(True)
+        self._session.finish(self._limits.go)
+        return stopped_tree(self.launched, images.tasks(self.images)[0].ns_pid, self._limits.go)
+
+    def hand_over(self) -> None:
+        """After :meth:`detach`, let the tree and its lock survive our death.
+
+        :raises GuardActedError: the guard has removed them.
+        """
+        assert self._guard is not None
+        self._guard.went()
+        self._guard.refuse_if_acted()
 
     def go(self) -> int:
         """Let the job run. Returns the pid of its root as we see it."""
-        assert self._session is not None and self.launched is not None
-        for sink in self._sinks:
-            sink.close()
-        self._sinks = []
-        self._session.answer(True)
-        self._session.finish(self._limits.go)
-        try:
-            root = host_pid(self.launched.init, images.tasks(self._images)[0].ns_pid)
-            restored = tree.find(root)
-            self._wait_stopped(restored.living)
-        except procfs.ProcessGoneError as error:
-            raise TasksNotStoppedError(evidence=[error.message]) from error
+        restored = self.detach()
         self._let_go(restored)
         self._went = True
-        return root
+        return restored.root.pid
 
     def release(self) -> None:
         """After :meth:`go` on all trees, resume anything that waited for the others. A no-op here."""
@@ -322,14 +337,6 @@ class NodeRestore:
     def _let_go(self, restored: tree.Tree) -> None:
         stopped_before = {m.pid for m in restored.living if m.ns_pid in self._metadata["stopped_before"]}
         tree.go(restored.members, frozenset(stopped_before))
-
-    def _wait_stopped(self, members: Sequence[tree.Member]) -> None:
-        deadline = time.monotonic() + self._limits.go.total_seconds()
-        while any(procfs.read_stat(m.pid).state not in "Tt" for m in members):
-            if time.monotonic() > deadline:
-                states = [f"pid {m.pid} is {procfs.read_stat(m.pid).state}" for m in members]
-                raise TasksNotStoppedError(evidence=states)
-            time.sleep(0.0005)
 
     def end(self) -> None:
         """Remove the work files; the job is not touched. Until then the guard would kill it."""
@@ -348,24 +355,15 @@ class NodeRestore:
     def abort(self) -> None:
         """Remove the half-made tree by killing its cw-init."""
         self._went = False
-        for sink in self._sinks:
-            sink.close()
+        self._close_sinks()
         if self.launched is not None:
-            with suppress(ProcessLookupError):
-                os.kill(self.launched.init, signal.SIGKILL)
-            self._wait_gone(self.launched.init)
+            if self._table and self._locked:  # the connections live on at the source
+                with suppress(CwError, OSError):
+                    network_lock.close_silently(self._table, list(self._pids.values()))
+            end_tree(self.launched)
+            wait_gone(self.launched, self._limits.go)
         if self._locked:
             with suppress(network_lock.NetworkLockFailedError):
                 self.unlock()
         ghosts.remove(self._ghosts)
         self.end()
-
-    def _wait_gone(self, pid: int) -> None:
-        deadline = time.monotonic() + self._limits.go.total_seconds()
-        while time.monotonic() < deadline:
-            try:
-                if procfs.read_stat(pid).state in "ZX":
-                    return
-            except procfs.ProcessGoneError:
-                return
-            time.sleep(0.005)

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 from collections.abc import Collection, Mapping
 from itertools import pairwise
 from pathlib import Path
 
+from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.criu.images import ImageDamagedError, ImagedTask
+from cw_snapshot.snapshot.criu.images import ImageDamagedError, ImagedTask, Vma
+from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.memory import family_images
+from cw_snapshot.snapshot.memory.pages import Kept
 from cw_snapshot.snapshot.take_errors import TreeChangedError
 
 _PID_ROOM = 1000
@@ -22,6 +26,46 @@ _PROCFS = 2
 _U64 = 1 << 64
 _RSEQ_BYTES = 32
 """The part of a thread's rseq area that the kernel writes (linux/rseq.h)."""
+
+
+class PidTakenError(CwError):
+    """The job has just started a task with pid {pid}, which the criu that was to restore it has, too.
+
+    Fix: try again; criu then gets another pid.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+def image_sinks(folder: Path, streams: Mapping[str, int]) -> dict[str, FileSink]:
+    """New files in `folder` for the streams that are criu's images; `streams` gives their sizes."""
+    folders = {"image": folder, family_images.FOLDER: folder / family_images.FOLDER}
+    made = {}
+    for name, size in streams.items():
+        kind, _, file_name = name.partition("/")
+        if place := folders.get(kind):
+            place.mkdir(mode=0o700, exist_ok=True)
+            made[name] = FileSink(place / Path(file_name).name, size)
+    family_images.link(folder)
+    return made
+
+
+def remove_images(folder: Path) -> None:
+    """Empty the folder. It must stay, because a waiting criu has it open."""
+    for entry in list(os.scandir(folder)):
+        if entry.is_dir(follow_symlinks=False):
+            shutil.rmtree(entry)
+        else:
+            Path(entry).unlink()
+
+
+def layouts(folder: Path) -> dict[int, tuple[list[Vma], list[Kept]]]:
+    """For each process that has memory, its mappings and the bytes that are left to the kernel."""
+    return {
+        task.ns_pid: (images.vmas(folder, task.ns_pid), [Kept(*area) for area in rseq_areas(folder, task)])
+        for task in images.tasks(folder)
+        if images.has_memory(folder, task.ns_pid)
+    }
 
 
 def used_pids(folder: Path) -> set[int]:
@@ -43,6 +87,12 @@ def pid_floor(used: Collection[int], pid_max: int) -> int:
     taken = sorted(used)
     _, floor = max((after - before, before) for before, after in pairwise([1, *taken]))
     return floor
+
+
+def distant_pid(used: Collection[int], pid_max: int) -> int:
+    """Like :func:`pid_floor`, for a job that still runs and takes more pids: the middle of the widest gap."""
+    width, before = max((after - before, before) for before, after in pairwise(sorted({1, *used, pid_max})))
+    return before + width // 2
 
 
 def stopped_threads(folder: Path, tree: Tree) -> list[tuple[int, int]]:

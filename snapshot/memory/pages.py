@@ -14,6 +14,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.images import Vma
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs, addresses_of, join, runs_of
 from cw_snapshot.snapshot.kernel.vm_io import Buffer, Piece, ProcessMemory, UnwritableError
+from cw_snapshot.snapshot.memory.ranges import Ranges
 
 _ZERO_BYTES = 1 << 20
 
@@ -167,6 +168,11 @@ class ProcessSink:
         self._starts = [v.start for v in self._mappings]
         self._kept = sorted(kept, key=lambda k: k.start)
         self._kept_ends = [k.start + k.size for k in self._kept]
+
+    @property
+    def private(self) -> Ranges:
+        """The addresses whose pages are ours to bring."""
+        return Ranges.of([(v.start, v.end - v.start) for v in self._mappings if v.carried])
 
     def close(self) -> None:
         self._memory.close()

@@ -113,13 +113,13 @@ def test_roots_own_link_is_followed_and_a_tail_is_private(engine: Engine, home: 
 
 def test_a_link_made_at_the_last_moment(engine: Engine, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     taken(engine, home, "log = open('work/log', 'a')")
-    launch = node_restore.launch_restorer
+    launch = node_restore.start_restorer
 
     def swapped_first(*words, **named):
         as_user(home, f"ln -sf {home.parent}/vault/log work/log")
         return launch(*words, **named)
 
-    monkeypatch.setattr(node_restore, "launch_restorer", swapped_first)
+    monkeypatch.setattr(node_restore, "start_restorer", swapped_first)
     repository, before = Repository.open(engine.repository), engine.log("job")
     request = RestoreRequest(repository.find("latest:job"))
     with pytest.raises(CwError) as caught:

@@ -1,0 +1,49 @@
+"""Pages that wait in our own memory until their process exists."""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import groupby
+
+from cw_snapshot.snapshot.kernel.vm_io import Piece
+from cw_snapshot.snapshot.memory.ranges import Ranges
+
+BLOCK = 4 << 20
+
+
+class KeptPages:
+    """A sparse copy of one address space; zero where nothing was written. Threads may write different pages
+    at the same time."""
+
+    def __init__(self) -> None:
+        self._blocks: dict[int, memoryview] = {}
+
+    def view(self, start: int, end: int) -> memoryview:
+        """The bytes from `start` to `end`, or to the next multiple of :data:`BLOCK` if that comes first."""
+        number, offset = divmod(start, BLOCK)
+        if number not in self._blocks:
+            block = mmap.mmap(-1, BLOCK, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+            with suppress(OSError):  # a kernel without huge pages
+                block.madvise(mmap.MADV_NOHUGEPAGE)
+            self._blocks.setdefault(number, memoryview(block))
+        return self._blocks[number][offset : offset + end - start]
+
+    def write(self, pieces: Sequence[Piece]) -> None:
+        for start, data in pieces:
+            left, end = memoryview(data), start + len(data)
+            while left:
+                into = self.view(end - len(left), end)
+                into[:] = left[: len(into)]
+                left = left[len(into) :]
+
+    def pieces(self, ranges: Ranges) -> list[Piece]:
+        return [(start, self.view(start, end)) for start, end in ranges.cut(BLOCK)]
+
+    def drain(self, ranges: Ranges) -> Iterator[list[Piece]]:
+        """Yield some of the pages, and free all of them on the way."""
+        for number, parts in groupby(ranges.cut(BLOCK), lambda part: part[0] // BLOCK):
+            yield [(start, self.view(start, end)) for start, end in parts]
+            del self._blocks[number]
+        self._blocks.clear()

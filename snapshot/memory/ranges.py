@@ -1,0 +1,114 @@
+"""Sets of addresses, with operations whose cost grows with the number of runs and not of pages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+import numpy as np
+import numpy.typing as npt
+
+Addresses = npt.NDArray[np.int64]
+Mask = npt.NDArray[np.bool_]
+
+_NONE: Addresses = np.empty(0, np.int64)
+
+
+class Ranges:
+    """An immutable set of addresses. Iterating yields (start, end), ascending.
+
+    :param edges: start, end, start, end, …, strictly ascending.
+    """
+
+    def __init__(self, edges: Addresses = _NONE) -> None:
+        self._edges = edges
+        self.starts, self.ends = edges[::2], edges[1::2]
+
+    @classmethod
+    def between(cls, starts: Addresses, ends: Addresses) -> Ranges:
+        """The union of ranges that may be unordered, empty or overlapping."""
+        real = starts < ends
+        starts, ends = np.sort(starts[real], kind="stable"), np.sort(ends[real], kind="stable")
+        edges = np.stack([starts, ends], axis=1).ravel()
+        keep = np.ones(len(edges), bool)
+        keep[1:-1] = np.repeat(starts[1:] > ends[:-1], 2)
+        return cls(edges[keep])
+
+    @classmethod
+    def of(cls, runs: Sequence[tuple[int, int]]) -> Ranges:
+        """The union of (start, bytes)."""
+        starts, sizes = np.array(runs, np.int64).reshape(-1, 2).T
+        return cls.between(starts, starts + sizes)
+
+    @classmethod
+    def union(cls, sets: Sequence[Ranges]) -> Ranges:
+        edges = np.concatenate([_NONE, *(one._edges for one in sets)])
+        return cls.between(edges[::2], edges[1::2])
+
+    def __bool__(self) -> bool:
+        return bool(len(self._edges))
+
+    def __iter__(self) -> Iterator[tuple[int, int]]:
+        return zip(self.starts.tolist(), self.ends.tolist(), strict=True)
+
+    def __or__(self, other: Ranges) -> Ranges:
+        return Ranges.union([self, other]) if self and other else self or other
+
+    def __and__(self, other: Ranges) -> Ranges:
+        return self._combined(other, np.logical_and) if self.overlaps(other) else Ranges()
+
+    def __sub__(self, other: Ranges) -> Ranges:
+        return self._combined(other, np.greater) if self.overlaps(other) else self
+
+    def _combined(self, other: Ranges, rule: Callable[[Mask, Mask], Mask]) -> Ranges:
+        edges = np.sort(np.concatenate([self._edges, other._edges]), kind="stable")
+        inside = rule(self._has(edges), other._has(edges))
+        return Ranges(edges[np.diff(inside, prepend=False)])
+
+    def _has(self, addresses: Addresses) -> Mask:
+        return (self._edges.searchsorted(addresses, "right") & 1).astype(bool)
+
+    def overlaps(self, other: Ranges) -> bool:
+        """Cheap if either set is small."""
+        few, many = sorted((self, other), key=lambda one: len(one._edges))
+        if not few:
+            return False
+        first = many._edges.searchsorted(few.starts, "right")
+        return bool(((first & 1) | (many._edges.searchsorted(few.ends) > first)).any())
+
+    @property
+    def bytes(self) -> int:
+        return int((self.ends - self.starts).sum())
+
+    def bytes_in(self, starts: Addresses, ends: Addresses) -> Addresses:
+        """How many of its bytes lie in each of some ranges."""
+        return self._below(ends) - self._below(starts)
+
+    def _below(self, addresses: Addresses) -> Addresses:
+        begun = self.starts.searchsorted(addresses)
+        total = np.concatenate([[0], np.cumsum(self.ends - self.starts)])[begun]
+        below: Addresses = total - np.maximum(np.concatenate([[0], self.ends])[begun] - addresses, 0)
+        return below
+
+    def cut(self, block: int) -> Iterator[tuple[int, int]]:
+        """Its (start, end), cut at every multiple of `block`."""
+        for start, end in self:
+            while start < end:
+                stop = min(end, start - start % block + block)
+                yield start, stop
+                start = stop
+
+
+class Growing:
+    """A set of addresses that is often added to and seldom read."""
+
+    def __init__(self, first: Ranges | None = None) -> None:
+        self._parts = [first or Ranges()]
+
+    def add(self, more: Ranges) -> None:
+        if more:
+            self._parts.append(more)
+
+    def all(self) -> Ranges:
+        if len(self._parts) > 1:
+            self._parts = [Ranges.union(self._parts)]
+        return self._parts[0]
