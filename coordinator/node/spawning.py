@@ -1,0 +1,229 @@
+"""Workers that start in milliseconds: forks of a process that has done their imports.
+
+The agent can't fork them itself, because gRPC runs threads in it. So it keeps one *spawner*: the worker's
+program with the arguments `spawner NODE FD STARTED`. A request on FD names modules to import and carries two
+sockets: the worker's connection, and a *ticket*. The worker writes its pid to the ticket, and at the end its
+exit status; the spawner repeats that status, or names the signal. Running agents rely on this across an
+upgrade.
+
+Workers depend on neither the spawner nor the agent. multiprocessing's fork server would take its own death
+for that of its children, and would serve old code after an upgrade.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import importlib
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+
+SPAWNER = "spawner"
+"""The first argument that turns the worker's program into a spawner."""
+COMM = "cw-spawner"
+"""The spawner's name in `ps`."""
+_OWN_COMM = Path("/proc/self/comm")
+_MESSAGE_BYTES = 4096
+
+
+class Forked:
+    """A worker that is the spawner's child."""
+
+    def __init__(self, pid: int, ticket: socket.socket) -> None:
+        self.pid = pid
+        self._ticket = ticket
+        self._status = -int(signal.SIGKILL)  # if neither it nor the spawner lives to tell
+        self._waiting = threading.Lock()
+
+    def wait(self) -> int:
+        """Wait until it has exited. Returns its exit status or negated signal, as `Popen.wait` does."""
+        with self._waiting:
+            if self._ticket.fileno() >= 0:
+                with self._ticket:
+                    while told := self._ticket.recv(_MESSAGE_BYTES):
+                        self._status = int(told)
+        return self._status
+
+
+class Workers:
+    """Starts the workers of one agent. Thread-safe.
+
+    :param program: the worker's command line, without its arguments `FD NODE`.
+    """
+
+    def __init__(self, program: Sequence[str], node: str, environment: Mapping[str, str]) -> None:
+        self._program = program
+        self._node = node
+        # numpy's threads would make forking unsafe.
+        self._environment = {**environment, "OPENBLAS_NUM_THREADS": "1"}
+        self._lock = threading.RLock()
+        self._requests: socket.socket | None = None
+
+    def warm(self, after: timedelta) -> None:
+        """Start the spawner after so long, unless a worker is needed sooner."""
+
+        def start() -> None:
+            with self._lock, suppress(OSError):  # the first operation tries again, and reports
+                self._spawner()
+
+        timer = threading.Timer(after.total_seconds(), start)
+        timer.daemon = True
+        timer.start()
+
+    def start(self, connection: socket.socket, needs: Iterable[str] = ()) -> Forked | subprocess.Popen[bytes]:
+        """Start a worker with a copy of `connection`.
+
+        :param needs: modules that it will import. The spawner keeps them for later workers.
+        :raises OSError: no process can be started.
+        """
+        request = " ".join(["fork", *needs]).encode()
+        with self._lock:
+            for _ in range(2):  # the first spawner may be dead or out of date
+                if worker := self._fork(request, connection):
+                    return worker
+                self.close()
+        # An upgrade is under way, or the installed release has no spawner.
+        return self._run(connection, str(connection.fileno()), self._node)
+
+    def close(self) -> None:
+        """Let the spawner exit, as it does when this process ends. Workers run on."""
+        with self._lock:
+            if self._requests is not None:
+                self._requests.close()
+                self._requests = None
+
+    def _fork(self, request: bytes, connection: socket.socket) -> Forked | None:
+        ticket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with suppress(OSError):
+            with theirs:
+                socket.send_fds(self._spawner(), [request], [connection.fileno(), theirs.fileno()])
+            word, _, pid = ticket.recv(_MESSAGE_BYTES).partition(b" ")
+            if word == b"pid":
+                return Forked(int(pid), ticket)
+        ticket.close()
+        return None
+
+    def _spawner(self) -> socket.socket:
+        if self._requests is None:
+            self._requests, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+            with theirs:
+                process = self._run(theirs, SPAWNER, self._node, str(theirs.fileno()), str(time.time_ns()))
+            threading.Thread(target=process.wait, name="spawner", daemon=True).start()
+        return self._requests
+
+    def _run(self, passed: socket.socket, *arguments: str) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(
+            [*self._program, *arguments],
+            pass_fds=[passed.fileno()],
+            env=self._environment,
+            stdin=subprocess.DEVNULL,
+        )
+
+
+class _Code:
+    """The files of our modules. Old modules must not meet the programs and modules of a newer release.
+
+    :param started: when this process began, in nanoseconds since the epoch.
+    """
+
+    def __init__(self, started: int) -> None:
+        self._started = started
+        self._seen: dict[str, tuple[int, int]] = {}
+
+    def load(self, names: Iterable[str]) -> bool:
+        """Import modules. Returns whether all that is loaded is still what is installed."""
+        for name in names:
+            with suppress(Exception):  # the worker that needs it reports why
+                importlib.import_module(name)
+        for module in list(sys.modules.values()):
+            if not (path := getattr(module, "__dict__", {}).get("__file__")):
+                continue
+            version = (0, 0)
+            with suppress(OSError):
+                found = os.stat(path)  # noqa: PTH116 - a Path costs more than the call
+                version = (found.st_ino, found.st_ctime_ns)
+            if self._seen.setdefault(path, version) != version or self._started < version[1] < time.time_ns():
+                return False
+        return True
+
+
+def serve(arguments: Sequence[str], main: Callable[[Sequence[str]], int], modules: Iterable[str]) -> int:
+    """Be the spawner until the agent is gone or the installation changes.
+
+    Returns an exit status, in the spawner and in each worker.
+
+    :param main: what a worker runs, given `FD NODE`.
+    :param modules: to import ahead. Importing must start no thread, and keep no pid, time or random number.
+    """
+    _, node, fd, started = arguments
+    comm = _rename(COMM)
+    code = _Code(int(started))
+    with socket.socket(fileno=int(fd)) as requests:
+        forked = _fork_on_request(requests, code) if code.load(modules) else None
+    if forked is None:
+        return 0
+    connection, ticket = forked
+    _rename(comm)
+    _tell(ticket, f"pid {os.getpid()}")
+    status = 1
+    try:
+        status = main([str(connection), node])
+    finally:
+        _tell(ticket, str(status))  # the ticket stays open until the process is gone
+    # Runs once the threads have ended. Unloading the modules would copy the pages shared with the spawner.
+    atexit.register(os._exit, status)
+    return status
+
+
+def _fork_on_request(requests: socket.socket, code: _Code) -> tuple[int, int] | None:
+    """Returns its connection and ticket in each worker, and at last None in the spawner."""
+    workers: dict[int, tuple[int, int]] = {}  # pid and ticket, by pidfd
+    events = select.poll()
+    events.register(requests, select.POLLIN)
+    while True:
+        ready = events.poll()[0][0]
+        if ready in workers:
+            pid, ticket = workers.pop(ready)
+            _tell(ticket, str(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])))
+            events.unregister(ready)
+            os.close(ready)
+            os.close(ticket)
+            continue
+        request, fds, _, _ = socket.recv_fds(requests, _MESSAGE_BYTES, 2)
+        if not request or not code.load(request.decode().split()[1:]):
+            return None
+        connection, ticket = fds
+        gc.freeze()  # or a worker's collections would copy every page
+        if (pid := os.fork()) == 0:
+            for pidfd, (_, other) in workers.items():
+                os.close(pidfd)
+                os.close(other)
+            for fd in fds:
+                os.set_inheritable(fd, False)
+            return connection, ticket
+        os.close(connection)
+        pidfd = os.pidfd_open(pid)
+        workers[pidfd] = pid, ticket
+        events.register(pidfd, select.POLLIN)
+
+
+def _rename(comm: str) -> str:
+    """Returns the previous name."""
+    before = _OWN_COMM.read_text().rstrip("\n")
+    _OWN_COMM.write_text(comm)
+    return before
+
+
+def _tell(ticket: int, text: str) -> None:
+    with suppress(OSError):  # the agent is gone
+        os.write(ticket, text.encode())
