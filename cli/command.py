@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import signal
@@ -141,6 +142,9 @@ class Command(click.Command):
             raise click.NoSuchOption(word, possibilities=known, ctx=error.ctx) from error
 
     def invoke(self, ctx: click.Context) -> Any:
+        if not gc.isenabled():  # by cli/entry.py
+            gc.freeze()
+            gc.enable()
         # Interrupts that cli/entry.py deferred arrive here as KeyboardInterrupt.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
         return super().invoke(ctx)

@@ -6,6 +6,7 @@ ignores PYTHONPATH and the current folder, so that no `yaml.py` of a job runs as
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -37,6 +38,7 @@ def _end(status: int) -> None:
             with suppress(OSError, ValueError):  # the reader is gone, or the stream is closed
                 stream.flush()
         os._exit(status)
+    gc.freeze()  # or Python searches all modules for garbage, several times, on its way out
     sys.exit(status)
 
 
@@ -52,6 +54,7 @@ def main() -> None:
             # would turn them into other errors.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             os.execv(sys.executable, [sys.executable, "-I", "-m", "cw_snapshot.cli", *sys.argv[1:]])
+        gc.disable()  # until a command starts: imports make many objects and little garbage
         from cw_snapshot.cli.main import run
         from cw_snapshot.coordinator.limits import forbid_core_dumps
 
