@@ -1,18 +1,25 @@
 """From the command to the job's first step, out of the repository, against plain criu out of a
-tmpfs."""
+tmpfs; and the time for pages, against decoding and hashing them alone."""
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from statistics import median
+from typing import Any
 
 from benchmarks.pause import engine
-from benchmarks.report import Report, against, arguments
+from benchmarks.report import Report, Row, against, at_most, options_of
 from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.storage.interfaces import Piece
+from cw_snapshot.storage.reader import TreeReader
+from cw_snapshot.storage.repository import Repository
 from tests.engine import Engine, eventually, losses
 
 
@@ -20,7 +27,7 @@ from tests.engine import Engine, eventually, losses
 class Job:
     """A training to restore."""
 
-    row: str
+    name: str
     ranks: int
     width: int
     """Of its layers; the memory of a rank grows with the square."""
@@ -28,14 +35,38 @@ class Job:
 
 
 JOBS = (
-    Job("restore_to_first_step", 2, 4096, 1.0),
-    Job("restore_to_first_step_1rank", 1, 4096),
-    Job("restore_to_first_step_small", 2, 512),
+    Job("large", 2, 4096, 1.0),
+    Job("1rank", 1, 4096),
+    Job("small", 2, 512),
 )
 """Memory that is mostly tensors (1 GiB a rank), the same in one rank, and a job that is mostly
 libraries and forked loader workers, which plain criu leaves shared."""
 
 PEER = "criu restore from images on tmpfs"
+PAGES_GOAL = 1.2
+REST_SECONDS = 0.8
+THREADS = min(8, len(os.sched_getaffinity(0)))
+
+Sample = dict[str, Any]
+
+
+class Nowhere:
+    """A sink that drops its pages."""
+
+    def write(self, pieces: Sequence[Piece]) -> None:
+        pass
+
+    def zero(self, start: int, nbytes: int) -> None:
+        pass
+
+
+def decoding(repository: Repository) -> float:
+    """Seconds to read, decompress and hash each chunk of the snapshot once."""
+    (tree,) = repository.read_commit(repository.find("latest:ddp")).nodes
+    reader = TreeReader(repository, tree.ref, index=repository.load_index())
+    begin = time.monotonic()
+    reader.pour(dict.fromkeys(reader.streams, Nowhere()), threads=THREADS)
+    return time.monotonic() - begin
 
 
 def first_step(out: Path, work: Callable[[], object]) -> float:
@@ -49,8 +80,8 @@ def first_step(out: Path, work: Callable[[], object]) -> float:
     return time.monotonic() - begin
 
 
-def measure(e: Engine, rounds: int, job: Job) -> tuple[list[float], list[float]]:
-    """Seconds of ours and of the peer.
+def measure(e: Engine, rounds: int, job: Job) -> list[Sample]:
+    """Seconds of ours and of the peer, for each round.
 
     Both restore the same snapshot, the peer as it was exported, so the same rest of a step is before both.
     """
@@ -58,7 +89,7 @@ def measure(e: Engine, rounds: int, job: Job) -> tuple[list[float], list[float]]
     command = [sys.executable, "-u", Path("examples/train_ddp.py").absolute(), "--out", out]
     words = [*command, "--steps", "1000000", "--width", str(job.width), "--times"]
     e.job("ddp", words, "--nproc-per-node", str(job.ranks))
-    eventually("it trains", lambda: len(losses(out).get(0, [])) > 20)
+    eventually("it trains", lambda: len(losses(out).get(0, [])) > 3)
     e.take("ddp")
     e.stop("ddp")
     exported = e.ok("repo", "export", "latest:ddp", e.folder / "plain", "--json").json["folders"]
@@ -66,22 +97,50 @@ def measure(e: Engine, rounds: int, job: Job) -> tuple[list[float], list[float]]
     environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "CRIU": shlex.join(find_criu().command())}
     script = Path(images) / "restore.sh"
 
-    mine, peers = [], []
-    for _ in range(rounds):
-        mine.append(first_step(out, lambda: e.restore("latest:ddp")))
+    def ours(sample: Sample) -> None:
+        begin = time.monotonic()
+        phases = e.restore("latest:ddp", "--threads", str(THREADS))["phase_durations"]
+        sample |= {"command": time.monotonic() - begin, "phases": phases}
+        sample["pages"] = phases["fetch"] + phases["pages"]
+        sample["rest"] = sample["command"] - sample["pages"]
+
+    samples: list[Sample] = [{"job": job.name} for _ in range(rounds)]
+    for sample in samples:
+        sample["first_step"] = first_step(out, partial(ours, sample))
         e.stop("ddp")
-        peers.append(first_step(out, lambda: e.other_process([script], env=environment)))
+        sample["decoding"] = decoding(Repository.open(e.repository))
+        sample["peer"] = first_step(out, lambda: e.other_process([script], env=environment))
         e.end_others()
-    return mine, peers
+    return samples
+
+
+def rows_of(job: Job, samples: list[Sample]) -> list[Row]:
+    of = {key: [sample[key] for sample in samples] for key in samples[0]}
+    end = "" if job is JOBS[0] else f"_{job.name}"
+    phases = ", ".join(f"{name} {median(p[name] for p in of['phases']):.2f}" for name in of["phases"][0])
+    both = round(PAGES_GOAL * median(of["decoding"]) + REST_SECONDS, 2)
+    return [
+        against(
+            f"restore_to_first_step{end}", of["first_step"], of["peer"], unit="s", peer=PEER, most=job.goal
+        ),
+        against(f"pages{end}", of["pages"], of["decoding"], unit="s", peer="decoding alone", most=PAGES_GOAL),
+        at_most(f"all_but_pages{end}", median(of["rest"]), unit="s", most=REST_SECONDS),
+        at_most(f"command{end}", median(of["command"]), unit="s", most=both, notes=phases),
+    ]
 
 
 def main() -> int:
-    options = arguments(__doc__ or "")
+    names = [job.name for job in JOBS]
+    parser = options_of(__doc__ or "")
+    parser.add_argument("--job", action="append", choices=names, help="only this job; may be repeated")
+    parser.add_argument("--rounds", type=int, help="restores of each job (3)")
+    options = parser.parse_args()
     report = Report("restore")
-    for job in JOBS:
+    for job in (job for job in JOBS if job.name in (options.job or names)):
         with engine() as e:
-            mine, peers = measure(e, 2 if options.quick else 7, job)
-        report.add(against(job.row, mine, peers, unit="s", peer=PEER, most=job.goal))
+            samples = measure(e, options.rounds or (1 if options.quick else 3), job)
+        report.samples += samples
+        report.rows += rows_of(job, samples)
     return report.finish(options.json)
 
 
