@@ -15,6 +15,7 @@ set(CMAKE_CXX_VISIBILITY_PRESET hidden)
 add_compile_options(-Wall -Wextra -Werror)
 
 add_subdirectory(criu_cow_c)
+include(criu_cow_c/routes.cmake)
 add_subdirectory(cuda_ckpt_c)
 add_subdirectory(nccl_net_c)
 add_subdirectory(storage_c)

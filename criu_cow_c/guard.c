@@ -2,6 +2,7 @@
  *
  *   cw-guard --log FILE FOLDER    watch; started before the first SIGSTOP
  *   cw-guard --now FOLDER         the process has died, or criu has: repair now
+ *   cw-guard --silence TABLE PID...  end the connections that a move has locked, without a packet
  *
  * FOLDER is the work folder of a take or restore. Its file `guard` records the operation's state
  * (docs/internals/guard.md). The operation removes the folder when it finishes, that file last. The guard
@@ -12,6 +13,7 @@
  * Exit status: 0 nothing was left or all is repaired, 1 the job may have been harmed, 2 failed.
  */
 #define _GNU_SOURCE
+#include "connections.h"
 #include "plan.h"
 #include "repair.h"
 #include "tables.h"
@@ -23,6 +25,7 @@
 #include <sched.h>
 #include <signal.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/file.h>
 #include <sys/mman.h>
@@ -197,20 +200,28 @@ static int wait_for_criu(const struct cw_plan *plan)
 	return killed;
 }
 
-static void delete_table(const struct cw_plan *plan, const char *id)
+static void delete_named(const struct cw_plan *plan, const char *name)
 {
-	char name[64];
-
-	if (!id[0])
+	if (!name[0])
 		return;
 	if (plan->netns >= 0 && setns(plan->netns, CLONE_NEWNET)) {
 		printf("can't enter the job's network namespace: %s\n", strerror(errno));
 		return;
 	}
-	/* criu truncates the name to 31 characters, "inet " included (criu/netfilter.c, table[32]). */
-	snprintf(name, sizeof(name), "CRIU-%.21s", id);
+	if (plan->restore && plan->lock_table[0])
+		cw_connections_end(name); /* they would speak to peers that live on */
 	if (!cw_table_delete(name))
 		printf("deleted table inet %s\n", name);
+}
+
+static void delete_table(const struct cw_plan *plan, const char *id)
+{
+	char name[64];
+
+	/* criu truncates the name to 31 characters, "inet " included (criu/netfilter.c, table[32]). */
+	snprintf(name, sizeof(name), "CRIU-%.21s", id);
+	if (id[0])
+		delete_named(plan, name);
 }
 
 static void let_go(const struct cw_plan *plan, const struct cw_pids *tree)
@@ -253,6 +264,8 @@ static int repair_take(struct cw_plan *plan)
 	if (lives && cw_tree(plan->root.pid, &tree))
 		return FAILED;
 	harmed |= repair_from_journal(plan, &tree, lives);
+	if (!plan->went)
+		delete_named(plan, plan->lock_table);
 	if (lives && !plan->went) {
 		/* criu leaves these only if it did not exit by itself. */
 		if (cw_clear_tcp_repair(&tree) > 0)
@@ -270,12 +283,25 @@ static int repair_restore(struct cw_plan *plan)
 	if (plan->went)
 		return OK;
 	if (cw_is(plan->root.pid, plan->root.starttime)) {
+		struct cw_pids tree = { 0 };
+		if (plan->lock_table[0] && !cw_tree(plan->root.pid, &tree))
+			cw_set_tcp_repair(&tree);
+		cw_pids_free(&tree);
 		printf("ended the half-made tree below %d\n", plan->root.pid);
 		kill(plan->root.pid, SIGKILL);
 		while (cw_is(plan->root.pid, plan->root.starttime))
 			nap();
 	}
 	delete_table(plan, plan->table);
+	delete_named(plan, plan->lock_table);
+	return OK;
+}
+
+static int silence(const char *table, char **pids)
+{
+	for (; *pids; pids++)
+		cw_set_tcp_repair(&(struct cw_pids){ .pid = &(pid_t){ atoi(*pids) }, .count = 1 });
+	cw_connections_end(table);
 	return OK;
 }
 
@@ -348,6 +374,8 @@ int main(int argc, char **argv)
 	struct cw_plan plan = CW_PLAN_NONE;
 	int now = argc == 3 && !strcmp(argv[1], "--now");
 
+	if (argc >= 3 && !strcmp(argv[1], "--silence"))
+		return silence(argv[2], argv + 3);
 	if (!now && (argc != 4 || strcmp(argv[1], "--log"))) {
 		fprintf(stderr, "usage: cw-guard --now FOLDER | --log FILE FOLDER\n");
 		return FAILED;

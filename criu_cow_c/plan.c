@@ -60,6 +60,8 @@ static int read_line(const char *line, struct cw_plan *plan)
 		return sscanf(words, "%" SCNd64, &plan->give_up_ms) == 1 ? 0 : -1;
 	if (!strcmp(key, "table"))
 		return sscanf(words, "%39s", plan->table) == 1 ? 0 : -1;
+	if (!strcmp(key, "lock-table"))
+		return sscanf(words, "%127s", plan->lock_table) == 1 ? 0 : -1;
 	if (!strcmp(key, "stopped"))
 		return sscanf(words, "%d", &pid) == 1 ? cw_pids_add(&plan->stopped_before, pid) : -1;
 	if (!strcmp(key, "went"))

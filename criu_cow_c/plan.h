@@ -31,6 +31,7 @@ struct cw_plan {
 	int sockets;
 	uint64_t space;         /* inode of the tree's pid namespace */
 	char table[40]; /* in a restore: criu's id in the name of its nftables table */
+	char lock_table[128]; /* in a move: the name of our own */
 	int journal, netns; /* descriptors, -1 = none; opened by the first read */
 	struct cw_pids stopped_before;
 };

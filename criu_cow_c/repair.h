@@ -19,6 +19,10 @@ int cw_repair_tasks(struct cw_journal *journal, const struct cw_pids *tree);
 /* Take the tree's TCP sockets out of repair mode, in which they give the job EPERM. */
 int cw_clear_tcp_repair(const struct cw_pids *tree);
 
+/* Put them into repair mode, in which closing sends nothing and leaves no orphan (net/ipv4/tcp.c,
+ * __tcp_close). For a tree that is about to be killed; logs nothing. */
+int cw_set_tcp_repair(const struct cw_pids *tree);
+
 /* Remove the links that criu gives to deleted files during a dump (link_remap.N). */
 int cw_remove_link_remaps(const struct cw_pids *tree);
 

@@ -78,6 +78,26 @@ int cw_clear_tcp_repair(const struct cw_pids *tree)
 	return each_descriptor(tree, clear_repair);
 }
 
+static int set_repair(pid_t pid, int pidfd, int fd)
+{
+	char target[64];
+	int on = 1;
+
+	if (target_of(pid, fd, target, sizeof(target)) < 0 || strncmp(target, "socket:", 7))
+		return 0;
+	int sock = (int)syscall(SYS_pidfd_getfd, pidfd, fd, 0);
+	if (sock < 0)
+		return 0;
+	int set = !setsockopt(sock, IPPROTO_TCP, TCP_REPAIR, &on, sizeof(on));
+	close(sock);
+	return set;
+}
+
+int cw_set_tcp_repair(const struct cw_pids *tree)
+{
+	return each_descriptor(tree, set_repair);
+}
+
 static const char DELETED[] = " (deleted)";
 
 static int remove_link(pid_t pid, int pidfd, int fd)

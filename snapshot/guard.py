@@ -139,6 +139,11 @@ class Guard:
         self._file.write(f"table {criu_id}\n")
         self._changed()
 
+    def lock_table(self, table: str) -> None:
+        """Name a move's lock table, before it exists. The guard deletes it unless the job `went`."""
+        self._file.write(f"lock-table {table}\n")
+        self._changed()
+
     def stopped_before(self, pid: int) -> None:
         """Record a task that somebody else stopped and that must stay stopped."""
         self._file.write(f"stopped {pid}\n")

@@ -1,18 +1,26 @@
-"""Making the kernel's connection tracking forget connections, in our network namespace.
+"""Querying and clearing the kernel's connection tracking in our network namespace.
 
 A connection that was redirected (:mod:`cw_snapshot.snapshot.network.old_addresses`) stays tracked for days
 after it closes (nf_conntrack_tcp_timeout_established). A restored one with the same endpoints, which no
 longer needs redirecting, would be a second user of the tracked reply: the kernel then gives it another port
 (net/netfilter/nf_nat_core.c, get_unique_tuple), and the other end does not recognize it.
+
+This runs for each connection during a pause, for which pyroute2 is too slow: 0.7 ms a request.
 """
 
 from __future__ import annotations
 
 import errno
+import os
 import socket
+import struct
+import threading
 from collections.abc import Iterable
-from ipaddress import IPv4Address, IPv6Address
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
+
+from cw_snapshot.snapshot.kernel import nft
 
 Ends = tuple[IPv4Address | IPv6Address, int, IPv4Address | IPv6Address, int]
 """Address and port of both endpoints."""
@@ -20,7 +28,19 @@ Ends = tuple[IPv4Address | IPv6Address, int, IPv4Address | IPv6Address, int]
 _NOT_TRACKED = (errno.ENOENT, errno.EINVAL)
 """No such connection, or the kernel lacks nf_conntrack_netlink, in which case nothing was redirected."""
 
+# linux/netlink.h and linux/netfilter/nfnetlink_conntrack.h
+_HEADER = struct.Struct("=IHHIIB3x")
+_ERROR_CODE = struct.Struct("=16xi")
+_ATTRIBUTE = struct.Struct("=HH")
+_ERROR, _GET, _DELETE = 2, 0x101, 0x102
+_REQUEST_WITH_ACK = 5
+_NESTED = 0x8000
+_ORIGINAL, _REPLY = 1, 2
+_ADDRESSES, _PORTS = 1, 2
+_V4_SOURCE, _V6_SOURCE = 1, 3
+_PROTOCOL, _SPORT, _DPORT = 1, 2, 3
 
+_turn = threading.Lock()
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 
 
@@ -38,35 +58,91 @@ def _tracked() -> int | None:
 
 
 def forget(connections: Iterable[Ends]) -> None:
-    """Forget TCP connections, whichever end opened them. Untracked ones are fine. Takes 0.7 ms each.
+    """Forget TCP connections, whichever end opened them. Untracked ones are fine.
 
     :raises ConntrackError: one is still tracked.
     """
     if _tracked() == 0:
         return
-    # Takes a quarter of a second to import.
-    from pyroute2.netlink.exceptions import NetlinkError
-    from pyroute2.netlink.nfnetlink.nfctsocket import NFCTAttrTuple, NFCTSocket
+    for ends in connections:
+        _ask(_DELETE, socket.IPPROTO_TCP, ends)
+        _ask(_DELETE, socket.IPPROTO_TCP, reverse(ends))
 
-    ends = list(connections)
-    for family, version in ((socket.AF_INET, 4), (socket.AF_INET6, 6)):
-        wanted = [each for each in ends if each[0].version == version]
-        if not wanted:
-            continue
-        with NFCTSocket(nfgen_family=family) as tracked:
-            for source, sport, target, dport in wanted:
-                tuple_ = NFCTAttrTuple(
-                    family=family,
-                    saddr=str(source),
-                    daddr=str(target),
-                    proto=socket.IPPROTO_TCP,
-                    sport=sport,
-                    dport=dport,
-                )
-                # The kernel searches the tuples of both directions, whichever attribute it comes in.
-                for each in (tuple_, tuple_.reverse()):
-                    try:
-                        tracked.entry("del", tuple_orig=each)
-                    except NetlinkError as error:
-                        if error.code not in _NOT_TRACKED:
-                            raise ConntrackError(str(error)) from error
+
+def answers(protocol: int, packets: Ends) -> Ends:
+    """The source and destination that answers to some packets have on the other side of any NAT.
+
+    :param packets: their source and destination before NAT.
+    :raises ConntrackError: the kernel does not tell.
+    """
+    found = attributes(_ask(_GET, protocol, packets)) if _tracked() != 0 else {}
+    if not found:
+        return reverse(packets)
+    original, reply = _ends(found[_ORIGINAL]), _ends(found[_REPLY])
+    return reply if original == packets else original
+
+
+def reverse(ends: Ends) -> Ends:
+    """The other direction."""
+    return ends[2], ends[3], ends[0], ends[1]
+
+
+def attributes(data: bytes) -> dict[int, bytes]:
+    """The netlink attributes in some bytes, by type (netlink(7))."""
+    found, at = {}, 0
+    while at + _ATTRIBUTE.size <= len(data):
+        length, kind = _ATTRIBUTE.unpack_from(data, at)
+        found[kind & ~_NESTED] = data[at + _ATTRIBUTE.size : at + length]
+        at += max(length + -length % 4, _ATTRIBUTE.size)
+    return found
+
+
+def _attribute(kind: int, *parts: bytes) -> bytes:
+    data = b"".join(parts)
+    return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(data), kind) + data + bytes(-len(data) % 4)
+
+
+def _ends(data: bytes) -> Ends:
+    parts = attributes(data)
+    source, target = (ip_address(raw) for _, raw in sorted(attributes(parts[_ADDRESSES]).items()))
+    ports = attributes(parts[_PORTS])
+    return source, int.from_bytes(ports[_SPORT], "big"), target, int.from_bytes(ports[_DPORT], "big")
+
+
+def _request(verb: int, protocol: int, ends: Ends) -> bytes:
+    source, sport, target, dport = ends
+    family, first = (socket.AF_INET, _V4_SOURCE) if source.version == 4 else (socket.AF_INET6, _V6_SOURCE)
+    addresses = _attribute(first, source.packed), _attribute(first + 1, target.packed)
+    ports = _attribute(_SPORT, sport.to_bytes(2, "big")), _attribute(_DPORT, dport.to_bytes(2, "big"))
+    # The kernel searches the tuples of both directions, whichever attribute it comes in.
+    body = _attribute(
+        _ORIGINAL | _NESTED,
+        _attribute(_ADDRESSES | _NESTED, *addresses),
+        _attribute(_PORTS | _NESTED, _attribute(_PROTOCOL, bytes([protocol])), *ports),
+    )
+    return _HEADER.pack(_HEADER.size + len(body), verb, _REQUEST_WITH_ACK, 0, 0, family) + body
+
+
+@lru_cache(maxsize=1)
+def _socket(_pid: int, _network: int) -> int:
+    """A descriptor that stays open, because closing it is slow after a change of nftables."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, nft.NETLINK_NETFILTER) as sock:
+        sock.setblocking(True)
+        return sock.detach()
+
+
+def _ask(verb: int, protocol: int, ends: Ends) -> bytes:
+    """The attributes of the kernel's answer; empty if it has none."""
+    answer = b""
+    try:
+        with _turn:
+            fd = _socket(os.getpid(), nft.network())
+            os.write(fd, _request(verb, protocol, ends))
+            while _HEADER.unpack_from(message := os.read(fd, 1 << 13))[1] != _ERROR:
+                answer = message[_HEADER.size :]
+    except OSError as error:
+        raise ConntrackError(error.strerror) from error
+    code = -_ERROR_CODE.unpack_from(message)[0]
+    if code and code not in _NOT_TRACKED:
+        raise ConntrackError(os.strerror(code))
+    return answer

@@ -2,11 +2,59 @@
 
 from __future__ import annotations
 
+import ctypes
+import os
+import socket
 import subprocess
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+NETLINK_NETFILTER = 12
+_HIGHEST_DESCRIPTOR = 900
+"""libnftables calls select(2) on its socket, which aborts at descriptor 1024."""
 
 
 class NftError(Exception):
     """nft's error message, or why it could not be started."""
+
+
+def network() -> int:
+    """The inode of this thread's network namespace."""
+    return Path("/proc/thread-self/ns/net").stat().st_ino
+
+
+class _Library:
+    """A context of libnftables(3). It is never closed: that waits for an RCU grace period after a deletion
+    (net/netfilter/nf_tables_api.c, nft_rcv_nl_event), which is most of what the nft program costs."""
+
+    def __init__(self) -> None:
+        self._calls = ctypes.CDLL("libnftables.so.1")
+        self._calls.nft_ctx_new.restype = ctypes.c_void_p
+        self._calls.nft_ctx_get_error_buffer.restype = ctypes.c_char_p
+        self._context = ctypes.c_void_p(self._calls.nft_ctx_new(0))
+        self._calls.nft_ctx_buffer_error(self._context)
+        self._turn = threading.Lock()
+
+    def apply(self, commands: str) -> None:
+        with self._turn:
+            if self._calls.nft_run_cmd_from_buffer(self._context, commands.encode()):
+                said = self._calls.nft_ctx_get_error_buffer(self._context) or b""
+                raise NftError(said.decode(errors="replace").strip())
+
+
+_libraries: dict[tuple[int, int], _Library] = {}
+"""By pid and network namespace: a netlink socket serves one of each."""
+
+
+def warm() -> None:
+    """Make this process's later calls of :func:`apply` fast enough for a pause, if the library is here."""
+    if (key := (os.getpid(), network())) in _libraries:
+        return
+    # The library exits the process if it can't open this socket.
+    with suppress(OSError), socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as probe:
+        if probe.fileno() <= _HIGHEST_DESCRIPTOR:
+            _libraries[key] = _Library()
 
 
 def apply(commands: str) -> None:
@@ -14,9 +62,26 @@ def apply(commands: str) -> None:
 
     :raises NftError: nothing changed.
     """
+    if library := _libraries.get((os.getpid(), network())):
+        library.apply(commands)
+    else:
+        _run(commands)
+
+
+def tables() -> list[tuple[str, str]]:
+    """The family and name of every table; none if nft does not work here."""
+    try:
+        rows = [line.split() for line in _run("list tables\n").splitlines()]
+    except NftError:
+        return []
+    return [(row[1], row[2]) for row in rows if len(row) >= 3 and row[0] == "table"]
+
+
+def _run(commands: str) -> str:
     try:
         done = subprocess.run(["nft", "-f", "-"], input=commands, capture_output=True, text=True, check=False)
     except OSError as error:
         raise NftError(error.strerror) from error
     if done.returncode:
         raise NftError(done.stderr.strip())
+    return done.stdout

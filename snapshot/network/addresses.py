@@ -86,6 +86,11 @@ def _inner(address: Address) -> IPv4Address | None:
     return address.ipv4_mapped if isinstance(address, IPv6Address) else None
 
 
+def plain(address: Address) -> Address:
+    """What is on the wire: a dual-stack socket may hold an IPv4 address inside an IPv6 one."""
+    return _inner(address) or address
+
+
 def _outer(address: Address) -> IPv6Address:
     return IPv6Address(f"::ffff:{address}")
 

@@ -6,12 +6,14 @@ reset, and the restore fails or the connection is lost. criu locks connections w
 restores. So we install the same lock before criu rebuilds a socket, and remove it when all ends exist. TCP
 retransmits what was dropped meanwhile.
 
-The table has the name that criu's own would have: guards and `doctor` know it.
+The table has the name that criu's own would have: guards and `doctor` know it. A move's table has
+another name, because it must stay until the verdict is known, whoever dies.
 """
 
 from __future__ import annotations
 
-import ipaddress
+import hashlib
+import subprocess
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,9 +21,11 @@ from pathlib import Path
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel import conntrack, nft
-from cw_snapshot.snapshot.network.addresses import Address, from_words
+from cw_snapshot.snapshot.native import program
+from cw_snapshot.snapshot.network import moved
+from cw_snapshot.snapshot.network.addresses import Address, from_words, plain
 
-_TCP = 6
+_TCP, _UDP = 6, 17
 _CLOSE, _LISTEN = 7, 10
 """include/net/tcp_states.h."""
 _CRIU_MARK = "0xc114"
@@ -57,13 +61,7 @@ def connections(folder: Path) -> Iterator[Connection]:
         isk = entry.isk
         local, remote = from_words(isk.src_addr), from_words(isk.dst_addr)
         if local is not None and remote is not None:
-            yield Connection(_plain(local), isk.src_port, _plain(remote), isk.dst_port)
-
-
-def _plain(address: Address) -> Address:
-    """What is on the wire: a dual-stack socket may hold an IPv4 address inside an IPv6 one."""
-    mapped = getattr(address, "ipv4_mapped", None)
-    return mapped if isinstance(mapped, ipaddress.IPv4Address) else address
+            yield Connection(plain(local), isk.src_port, plain(remote), isk.dst_port)
 
 
 def table_name(run_id: str) -> str:
@@ -127,6 +125,70 @@ def unlock(folder: Path) -> None:
     """
     if any(True for _ in connections(folder)):
         _apply(rules(table_name(images.run_id(folder)), []))
+
+
+def warm() -> None:
+    """Load what :func:`hold` and :func:`release` need. Call it before the pause."""
+    nft.warm()
+
+
+def move_table(name: str) -> str:
+    """The name of the table that silences one tree in a move; `name` is unique on the node."""
+    return f"cw-move-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
+
+
+def hold(table: str, folder: Path) -> None:
+    """Silence a skeleton's connections, listeners and UDP sockets until :func:`release`. Idempotent.
+
+    Tracked redirections stay, because a source needs them if the move is aborted.
+
+    :param folder: its images, before or after :func:`moved.on_the_wire`.
+    :raises NetworkLockFailedError: nothing changed.
+    """
+    locked = list(connections(folder))
+    if (dumped := moved.as_dumped(folder)).is_dir():
+        locked += connections(dumped)
+    ports = "".join(f"{match} drop\n" for match in sorted(set(_open_ports(folder))))
+    chain = f"chain ports {{ type filter hook input priority 0\n{ports}}}"
+    _apply(f"{rules(table, locked)}table inet {table} {{\n{chain}\n}}\n")
+
+
+def _open_ports(folder: Path) -> Iterator[str]:
+    """nft expressions for the packets that a stopped tree's kernel would accept from anybody."""
+    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
+        isk = entry.isk
+        if not isk.src_port or (bound := from_words(isk.src_addr)) is None:
+            continue
+        local = plain(bound)
+        if not local.is_unspecified:
+            where = f"{'ip' if local.version == 4 else 'ip6'} daddr {local}"
+        else:
+            where = f"meta nfproto ipv{local.version}" if local.version == 4 or isk.v6only else ""
+        if isk.proto == _UDP:
+            yield f"{where} udp dport {isk.src_port}"
+        elif isk.proto == _TCP and isk.state == _LISTEN:
+            yield f"{where} tcp dport {isk.src_port} tcp flags & (syn | ack) == syn"
+
+
+def release(table: str) -> None:
+    """Undo :func:`hold`. Idempotent.
+
+    :raises NetworkLockFailedError: it is still locked.
+    """
+    _apply(rules(table, []))
+
+
+def close_silently(table: str, pids: Iterable[int]) -> None:
+    """End the connections of a held tree that is about to be killed, or was, so that they leave no orphan
+    or TIME_WAIT socket to speak after :func:`release`. Idempotent.
+
+    :param pids: its processes; those that have exited are skipped.
+    :raises NetworkLockFailedError: some may remain.
+    """
+    command = [program("cw-guard"), "--silence", table, *map(str, pids)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise NetworkLockFailedError(why=done.stderr.strip() or f"cw-guard: exit status {done.returncode}")
 
 
 def _apply(commands: str) -> None:
