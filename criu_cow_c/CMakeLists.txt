@@ -5,6 +5,12 @@ add_library(cw_cow MODULE mask_scan.c mask_read.c mask_ranges.c old_kernel.c vmf
 set_target_properties(cw_cow PROPERTIES PREFIX "")
 install(TARGETS cw_cow LIBRARY DESTINATION cw_snapshot/native/criu-plugins)
 
+# Preloaded into a restoring criu; not a plugin.
+add_library(cw_adopt MODULE adopt.c adopt_kdat.c)
+set_target_properties(cw_adopt PROPERTIES PREFIX "")
+target_link_libraries(cw_adopt PRIVATE ${CMAKE_DL_LIBS})
+install(TARGETS cw_adopt LIBRARY DESTINATION cw_snapshot/native)
+
 add_executable(cw-init init.c init_options.c io_uring_filter.c others.c safe_open.c tasks.c)
 
 # Part of the job and of its snapshots: it must not depend on this machine's libc.

@@ -21,7 +21,7 @@ from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.criu.options import NO_BREAKPOINTS
 from cw_snapshot.snapshot.criu.session import CriuSession, RestoringCriuDiedError
 from cw_snapshot.snapshot.kernel import procfs, tree, trusted_paths
-from cw_snapshot.snapshot.native import program
+from cw_snapshot.snapshot.native import adoption_library, program
 
 OFFERED_STDIO = 100
 """Descriptors 100-102 of a restorer are stdin, stdout and stderr for criu's inherit_fd."""
@@ -174,12 +174,14 @@ def start_restorer(
     status: Path,
     last_pid: int,
     until: int | None = None,
+    steps: int | None = None,
 ) -> tuple[Launched, CriuSession, int]:
     """Start a cw-init whose command is criu, which waits for the request to restore a tree as its sibling.
 
-    :param folder: the images.
+    :param folder: the images, in a work folder.
     :param last_pid: criu and its helpers take the pids after this one.
     :param until: as in :func:`launch_job`.
+    :param steps: descriptor of the table by which the tasks adopt memory.
     :returns: last of the three, criu's descriptor of `folder`.
     """
     root = images.tasks(folder)[0].ns_pid
@@ -188,7 +190,12 @@ def start_restorer(
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     told, fds = {**_CRIU_ENVIRONMENT, **environment}, [theirs.fileno(), images_fd]
     try:
-        command = criu.command("swrk", str(theirs.fileno()))
+        preload = None
+        if steps is not None:
+            preload = adoption_library()
+            told |= {"CW_ADOPT": str(steps), "CW_ADOPT_KDAT": str(folder.parent)}
+            fds.append(steps)
+        command = criu.command("swrk", str(theirs.fileno()), preload=preload)
         session = CriuSession(
             ours, what="restore the job", log=folder / "restore.log", death=RestoringCriuDiedError
         )

@@ -36,6 +36,11 @@ def plugin_path() -> Path:
     return plugin_dir() / "cw_cow.so"
 
 
+def adoption_library() -> Path:
+    """The library that is preloaded into a criu which gets pages ahead of its request."""
+    return native_dir() / "cw_adopt.so"
+
+
 def net_plugin() -> Path:
     """The NCCL net plugin that survives dead links."""
     return native_dir() / "libnccl-net-cwsnap.so"

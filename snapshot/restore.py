@@ -205,8 +205,13 @@ class NodeRestore:
 
     def start(self) -> Staging:
         """Start criu ahead of :meth:`skeleton`. The images may be earlier ones of a tree that still runs."""
-        self._staging = Staging()
+        self._staging = Staging(self.images)
         self._launch(skeleton.distant_pid(skeleton.used_pids(self.images), procfs.pid_max()))
+        assert self._session is not None and self.launched is not None
+        self._session.warm_up(self._limits.skeleton)
+        self._staging.attach(host_pid(self.launched.init, self.launched.command))
+        if why := self._staging.obstacle:
+            self.notes.append(f"memory is copied in the pause, and forked processes stop sharing it: {why}")
         return self._staging
 
     def _launch(self, last_pid: int) -> None:
@@ -219,6 +224,7 @@ class NodeRestore:
             status=self._status,
             last_pid=last_pid,
             until=self._until,
+            steps=self._staging.table.fd if self._staging else None,
         )
         self._guard.root(self.launched.init)
 
@@ -271,13 +277,21 @@ class NodeRestore:
         layouts = skeleton.layouts(self.images)
         for pipe, fd in pipes.items():
             options.inherit_fd.add(key=pipe, fd=OFFERED_STDIO + fd)
+        if self._staging:
+            self._staging.seal(self.images, layouts)
         self._session.request("RESTORE", options)
-        self._session.until("post-restore", self._limits.skeleton)
+        try:
+            self._session.until("post-restore", self._limits.skeleton)
+        finally:
+            if self._staging:  # criu only knows that a task exited
+                self._staging.table.check(complete=False)
         restored = tree.find(host_pid(self.launched.init, images.tasks(self.images)[0].ns_pid))
         self._pids = {m.ns_pid: m.pid for m in restored.members}
         opened.check(self._pids)
         for pid, layout in layouts.items():
             self._sinks[pid] = ProcessSink(self._pids[pid], *layout)
+        if self._staging:
+            self._staging.hold(self._sinks)
 
     def _lock(self) -> None:
         assert self._guard is not None, "image_sinks() comes first"
@@ -305,7 +319,7 @@ class NodeRestore:
     def fill(self, runs: Mapping[int, Runs] | None = None) -> None:
         """After :meth:`skeleton`, complete the memory from the staging; see :meth:`Staging.fill`."""
         assert self._staging is not None, "start() comes first"
-        self._staging.fill(self._sinks, runs)
+        self._staging.fill(runs)
 
     def detach(self) -> tree.Tree:
         """Let criu finish. The tasks stay stopped, and the sockets locked by `table`."""
@@ -355,6 +369,8 @@ class NodeRestore:
     def abort(self) -> None:
         """Remove the half-made tree by killing its cw-init."""
         self._went = False
+        if self._staging:
+            self._staging.close()
         self._close_sinks()
         if self.launched is not None:
             if self._table and self._locked:  # the connections live on at the source

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.criu.images import ImageDamagedError, ImagedTask, Vma
+from cw_snapshot.snapshot.criu.images import ImageDamagedError, ImagedTask
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.memory import family_images
-from cw_snapshot.snapshot.memory.pages import Kept
+from cw_snapshot.snapshot.memory.pages import Kept, Layout
 from cw_snapshot.snapshot.take_errors import TreeChangedError
 
 _PID_ROOM = 1000
@@ -59,7 +59,7 @@ def remove_images(folder: Path) -> None:
             Path(entry).unlink()
 
 
-def layouts(folder: Path) -> dict[int, tuple[list[Vma], list[Kept]]]:
+def layouts(folder: Path) -> dict[int, Layout]:
     """For each process that has memory, its mappings and the bytes that are left to the kernel."""
     return {
         task.ns_pid: (images.vmas(folder, task.ns_pid), [Kept(*area) for area in rseq_areas(folder, task)])

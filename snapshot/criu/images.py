@@ -223,6 +223,12 @@ def has_memory(folder: Path, ns_pid: int) -> bool:
     return (folder / f"mm-{ns_pid}.img").exists()
 
 
+def memory_maps(folder: Path) -> dict[int, Any]:
+    """The mm image of each process that has memory, by pid."""
+    pids = [task.ns_pid for task in tasks(folder) if has_memory(folder, task.ns_pid)]
+    return {pid: load(folder / f"mm-{pid}.img", "mm", "mm_entry")[0] for pid in pids}
+
+
 def remapped(folder: Path) -> set[int]:
     """Ids of deleted files, which criu finds under another name."""
     path = folder / "remap-fpath.img"

@@ -129,6 +129,17 @@ class CriuSession:
         """Start the work. `kind` is `DUMP` or `RESTORE`, `options` a `criu_opts` message."""
         self._send(self._rpc.criu_req(type=self._rpc.criu_req_type.Value(kind), opts=options))
 
+    def warm_up(self, limit: timedelta) -> None:
+        """Wait until criu has started and has cached the kernel's features (criu/cr-service.c,
+        handle_feature_check).
+
+        :raises CriuFailedError: it can't work on this kernel.
+        """
+        features = self._rpc.criu_features(mem_track=False)
+        self._send(self._rpc.criu_req(type=self._rpc.FEATURE_CHECK, features=features, keep_open=True))
+        self.finish(limit)
+        self._ended = False
+
     def _send(self, message: Any) -> None:
         try:
             self._connection.send(message.SerializeToString())

@@ -154,6 +154,14 @@ class Kept:
     size: int
 
 
+Layout = tuple[list[Vma], list[Kept]]
+
+
+def private_ranges(mappings: Sequence[Vma]) -> Ranges:
+    """The addresses whose pages we carry."""
+    return Ranges.of([(v.start, v.end - v.start) for v in mappings if v.carried])
+
+
 class ProcessSink:
     """A restored process that criu still holds, into which pages are poured (its PageSink).
 
@@ -164,15 +172,10 @@ class ProcessSink:
 
     def __init__(self, pid: int, mappings: Sequence[Vma], kept: Sequence[Kept] = ()) -> None:
         self._memory = ProcessMemory(pid, writable=True)
-        self._mappings = list(mappings)
-        self._starts = [v.start for v in self._mappings]
+        self.mappings = list(mappings)
+        self._starts = [v.start for v in self.mappings]
         self._kept = sorted(kept, key=lambda k: k.start)
         self._kept_ends = [k.start + k.size for k in self._kept]
-
-    @property
-    def private(self) -> Ranges:
-        """The addresses whose pages are ours to bring."""
-        return Ranges.of([(v.start, v.end - v.start) for v in self._mappings if v.carried])
 
     def close(self) -> None:
         self._memory.close()
@@ -204,8 +207,8 @@ class ProcessSink:
         so zeros must be written (research: a zeroed page came back with the file's bytes)."""
         end = start + nbytes
         index = max(bisect_right(self._starts, start) - 1, 0)
-        while start < end and index < len(self._mappings):
-            vma = self._mappings[index]
+        while start < end and index < len(self.mappings):
+            vma = self.mappings[index]
             stop = min(end, vma.end)
             if start < stop:
                 if not vma.anonymous:
