@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.addresses import AddressMap, pair
@@ -60,6 +61,27 @@ class Placement:
     former: dict[str, str] = field(default_factory=dict)
     """Every address that a node of the job ever had, and where it leads now. Those that a node of the
     job has now are left out: they mean that node."""
+    redirects: list[list[Any]] = field(default_factory=list)
+    """As in `ClusterJob`."""
+
+    @property
+    def leads(self) -> dict[str, str]:
+        """`former` and `redirects`, for :func:`cw_snapshot.snapshot.network.old_addresses.install`."""
+        return self.former | {f"{kind} {address} {port}": to for kind, address, port, to in self.redirects}
+
+    def after_moves(self, job: Mapping[str, Any]) -> Placement:
+        """Add the ports that the job still knows at addresses from before its moves.
+
+        :param job: its `ClusterJob` at the take, as JSON.
+        """
+        aliases = {tuple(alias[:3]): alias[3] for alias in job.get("aliases", ())}
+        ports = [(k, a, p, aliases.get((k, to, p), to)) for k, a, p, to in job.get("redirects", ())]
+        found = []
+        for kind, address, port, then in (*ports, *job.get("aliases", ())):
+            now = self.endpoints.get(f"{then}:{port}") or self.peers.get(then)
+            if now not in (None, address):
+                found.append([kind, address, port, now])
+        return replace(self, redirects=found)
 
     def addresses(self, tree: int) -> AddressMap:
         return AddressMap(self.trees[tree].own, self.peers, self.endpoints)
@@ -94,7 +116,7 @@ def place(
         would have the same port.
     """
     placed = [
-        Placed(number, tree.node, node, _own(tree.interfaces, interfaces[node]))
+        Placed(number, tree.node, node, paired(tree.interfaces, interfaces[node]))
         for number, (tree, node) in enumerate(zip(old, nodes, strict=True))
     ]
     peers: dict[str, str] = {}
@@ -124,7 +146,7 @@ def place(
     return placement
 
 
-def _own(old: Interfaces, new: Interfaces) -> dict[str, str]:
+def paired(old: Interfaces, new: Interfaces) -> dict[str, str]:
     """Pair interfaces by name, and the rest by order."""
     left = [name for name in new if name not in old]
     table: dict[str, str] = {}

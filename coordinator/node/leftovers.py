@@ -17,6 +17,7 @@ from functools import partial
 from cw_snapshot.snapshot.guard import JobHarmedError, recover, roots_of
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows import find_shadows, looks_like_shadow
+from cw_snapshot.snapshot.network import routes
 from cw_snapshot.snapshot.work_folder import abandoned_folders, folders_in_use
 
 _TIMEOUT_SECONDS = 10
@@ -55,6 +56,10 @@ def find_leftovers() -> list[Leftover]:
     """Everything that dead takes and restores have left."""
     found = [
         Leftover("work folder of a dead operation", str(f), partial(recover, f)) for f in abandoned_folders()
+    ]
+    found += [
+        Leftover("address translation of a moved job that has ended", str(f), partial(routes.remove, f))
+        for f in routes.abandoned()
     ]
     # A new shadow has no keeper yet, and criu's tables belong to a running take or restore, so leave them all
     # alone while one runs. Check that last, because one may start during the scan.

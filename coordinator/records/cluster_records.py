@@ -8,6 +8,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager, suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from cw_snapshot.coordinator.records.jobs import JobNotFoundError, JobStore, check_identity
 from cw_snapshot.coordinator.state import exclusive, make_private, read_record, write_json
@@ -32,6 +33,10 @@ class ClusterJob:
     """As in :class:`~cw_snapshot.coordinator.records.jobs.JobRecord`."""
     stopped: bool = False
     """`stop` has ended it on every node that can still run it."""
+    redirects: list[list[Any]] = field(default_factory=list)
+    """Ports that moves took elsewhere, oldest first: kind, address, port, and where new connections go."""
+    aliases: list[list[Any]] = field(default_factory=list)
+    """In the same form, the UDP ports that have moved in this incarnation (docs/internals/routes.md)."""
 
     @property
     def may_run_on(self) -> list[str]:

@@ -22,7 +22,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel import conntrack, nft
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.network import moved
+from cw_snapshot.snapshot.network import moved, routes
 from cw_snapshot.snapshot.network.addresses import Address, from_words, plain
 
 _TCP, _UDP = 6, 17
@@ -107,6 +107,7 @@ def lock(folder: Path) -> None:
 
     :raises NetworkLockFailedError: they are not locked.
     """
+    routes.sweep()
     locked = list(connections(folder))
     if not locked:
         return

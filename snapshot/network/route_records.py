@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -55,10 +55,8 @@ class Record:
     """Addresses that are no longer redirected, though connections that were may live on."""
     here: tuple[str, ...] = ()
     """This node's addresses."""
-    fenced: tuple[Flow, ...] = ()
-    """Connections, as on the wire, whose packets are dropped until a move is decided."""
-    move: int = 0
-    """The number of the job's last move that this includes."""
+    fenced: tuple[tuple[Flow, str, str], ...] = ()
+    """Connections as seen, with their real address before and after a move that is not yet decided."""
 
     @property
     def empty(self) -> bool:
@@ -66,7 +64,7 @@ class Record:
         return not (self.flows or self.aliases or self.redirects or self.retired or self.fenced)
 
     def to_json(self) -> dict[str, Any]:
-        return {"version": 1, **asdict(self)}
+        return {"version": 1, **{part.name: getattr(self, part.name) for part in fields(self)}}
 
     @classmethod
     def from_json(cls, told: dict[str, Any]) -> Record:
@@ -76,8 +74,7 @@ class Record:
             tuple(Redirect(*each) for each in told["redirects"]),
             tuple(told["retired"]),
             tuple(told["here"]),
-            tuple(Flow(*flow) for flow in told["fenced"]),
-            told["move"],
+            tuple((Flow(*flow), old, new) for flow, old, new in told["fenced"]),
         )
 
 

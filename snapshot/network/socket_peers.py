@@ -10,10 +10,12 @@ import socket
 import struct
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
 from cw_snapshot.snapshot.kernel.procfs import PROC
+from cw_snapshot.snapshot.network.moved import Wire
+from cw_snapshot.snapshot.network.route_records import Flow
 
 _ESTABLISHED = {"01", "04", "05", "08"}
 """States of /proc/net/tcp with a living other end: established, fin-wait-1 and -2, close-wait."""
@@ -67,14 +69,29 @@ def tcp_connections(pid: int) -> Iterator[TcpConnection]:
             yield TcpConnection(_address(words[1]), _address(words[2]), int(words[9]))
 
 
+def flows() -> set[Flow]:
+    """Every TCP and UDP socket of our network namespace, in any state."""
+    found: set[Flow] = set()
+    for name in ("tcp", "tcp6", "udp", "udp6"):
+        with suppress(FileNotFoundError):  # no IPv6
+            rows = map(str.split, (PROC / "thread-self/net" / name).read_text().splitlines()[1:])
+            found.update(Flow(name[:3], *_address(words[1]), *_address(words[2])) for words in rows)
+    return found
+
+
 def tcp_listeners(pid: int, port: int) -> list[int]:
     """Inodes of the sockets of a process's network namespace that listen on a port."""
     return [int(w[9]) for w in _tcp_rows(pid) if w[3] == _LISTEN and _address(w[1])[1] == port]
 
 
 def tcp_to_outside(pid: int, ours: Collection[int]) -> list[TcpConnection]:
-    """Connections with one end among the sockets `ours` (inodes) and the other elsewhere."""
+    """Connections with one end among the sockets `ours` (inodes) and the other elsewhere. In a job that has
+    moved, they show where that end is now."""
     found = list(tcp_connections(pid))
+    if (wire := Wire(pid)).translates:
+        found = [
+            replace(c, remote=(wire.remote(Flow("tcp", *c.local, *c.remote)), c.remote[1])) for c in found
+        ]
     # One that nobody has accepted yet has no inode.
     inside = {(c.local, c.remote) for c in found if c.inode in ours or not c.inode}
     return [c for c in found if c.inode in ours and (c.remote, c.local) not in inside]

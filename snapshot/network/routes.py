@@ -1,0 +1,200 @@
+"""Keeping a tree's connections when their other ends move (docs/internals/routes.md)."""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import conntrack, nft, procfs
+from cw_snapshot.snapshot.network import moved, old_addresses, route_records, route_rules, socket_peers
+from cw_snapshot.snapshot.network.route_holder import Holder
+from cw_snapshot.snapshot.network.route_records import Flow, Record, Redirect
+
+_log = logging.getLogger(__name__)
+
+
+class RoutesFailedError(CwError):
+    """The table that leads connections to moved ranks could not be changed: {why}
+
+    Fix: nftables with nat is needed (kernel modules nft_nat, nft_ct and nf_conntrack), and a writable /run.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+class Routes:
+    """One tree's part in a move. Any process in its network namespace may call any method, repeatedly.
+
+    `routes` comes from the coordinator's `Rerouting.routes`. Every method may raise
+    :class:`RoutesFailedError`, and does nothing once the tree has ended.
+
+    :param init: pid of the tree's cw-init.
+    """
+
+    def __init__(self, job: str, tree: int, init: int) -> None:
+        self.job, self.tree, self._init = job, tree, init
+
+    def prepare(self) -> None:
+        """Do what is slow, and find out whether this kernel can translate, before the pause."""
+        nft.warm()
+        sweep()
+        if folder := route_records.folder_of(self._init):
+            with _locked(folder):
+                Holder(folder).start()
+                nft.apply(route_rules.trial(f"{Holder(folder).table}-trial"))
+
+    def fence(self, routes: Mapping[str, Any]) -> None:
+        """Drop what arrives on connections to moving trees. A destination may speak before this node has
+        switched, and a source may be gone by then; either would end in a reset.
+
+        :raises UntraceableConnectionError: a connection can't be kept.
+        """
+        if not routes["connections"] or not (folder := route_records.folder_of(self._init)):
+            return
+        with _locked(folder):
+            record = route_records.read(folder)
+            known = {flow.to(wire): flow for flow, wire in record.flows}
+            wires = [Flow(*each) for each in routes["connections"]]
+            fenced = ((known.get(w) or _dialled(w), w.remote, routes["moves"][w.remote]) for w in wires)
+            _store(folder, replace(record, fenced=tuple(fenced)))
+
+    def switch(self, routes: Mapping[str, Any]) -> None:
+        """Lead the fenced connections, and new ones, to the destinations."""
+        if not (folder := route_records.folder_of(self._init)):
+            return
+        with _locked(folder):
+            before = route_records.read(folder)
+            stale = [Flow(*each) for each in routes["own"]] + [f.to(old) for f, old, _ in before.fenced]
+            conntrack.forget(moved.ends(flow) for flow in stale if flow.kind == "tcp")
+            _store(folder, switched(before, routes))
+            if routes["former"] is not None:
+                old_addresses.install(old_addresses.table_name(self.job), routes["former"])
+
+    def cancel(self) -> None:
+        """Undo :meth:`prepare` and :meth:`fence`."""
+        if not (folder := route_records.folder_of(self._init)):
+            sweep()
+        elif folder.exists():
+            with _locked(folder):
+                _store(folder, replace(route_records.read(folder), fenced=()))
+
+
+def switched(record: Record, routes: Mapping[str, Any]) -> Record:
+    """A tree's record after a move; pure and idempotent."""
+    aliases = tuple(Redirect(*each) for each in routes["aliases"])
+    flows = {flow: routes["moves"].get(wire, wire) for flow, wire in record.flows}
+    if routes["connections"]:  # otherwise any fence is an aborted move's
+        flows |= {flow: new for flow, _, new in record.fenced}
+    flows |= {flow: flow.remote for flow in map(Flow._make, routes["own"])}
+    # A connected UDP socket that has moved sees the real address, and aliases must leave it alone.
+    aliased = {(a.kind, address, a.port) for a in aliases for address in (a.address, a.to)}
+    return Record(
+        tuple((f, w) for f, w in flows.items() if f.remote != w or (f.kind, w, f.remote_port) in aliased),
+        aliases,
+        tuple(Redirect(*each) for each in routes["redirects"]),
+        tuple(sorted({*record.retired, *routes["retired"]})),
+        tuple(routes["here"]),
+    )
+
+
+def _dialled(wire: Flow) -> Flow:
+    seen = moved.across_nat(wire, incoming=True)
+    if seen.to(wire.remote) != wire:
+        raise moved.UntraceableConnectionError(flow=wire, why="it changes a port or the local address")
+    return seen
+
+
+def _store(folder: Path, record: Record) -> None:
+    holder = Holder(folder)
+    route_records.write(folder, record)  # first, so that whoever comes after our death can finish
+    if record.empty:
+        holder.remove()
+    else:
+        holder.start()
+        holder.install(record)
+
+
+@contextmanager
+def _locked(folder: Path, how: int = fcntl.LOCK_EX) -> Iterator[None]:
+    """Create and lock a tree's folder. Turns failures into :class:`RoutesFailedError`."""
+    try:
+        route_records.HOME.mkdir(mode=0o700, exist_ok=True)
+        while True:
+            folder.mkdir(mode=0o700, exist_ok=True)
+            try:
+                fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+            except FileNotFoundError:
+                continue
+            try:
+                fcntl.flock(fd, how)
+                if os.fstat(fd).st_nlink:  # else whoever had the lock removed it
+                    yield
+                    return
+            finally:
+                os.close(fd)
+    except (OSError, nft.NftError, conntrack.ConntrackError) as error:
+        # When a tree ends, its holder removes the folder under our hands.
+        if not isinstance(error, ProcessLookupError | FileNotFoundError) or route_records.lives(folder):
+            raise RoutesFailedError(why=error) from error
+
+
+def abandoned() -> list[Path]:
+    """The folders of trees that ended after their holder was killed."""
+    return [f for f in route_records.folders() if not route_records.lives(f) and not Holder(f).runs()]
+
+
+def remove(folder: Path) -> None:
+    """Remove a tree's tables and its folder."""
+    with _locked(folder):
+        Holder(folder).remove()
+
+
+def sweep() -> None:
+    """Remove the tables of all trees that have ended, because a new tree may have the same connections."""
+    for folder in route_records.folders():
+        if not route_records.lives(folder):
+            remove(folder)
+
+
+def tend() -> None:
+    """Repair the tables of this node's trees, and drop what they no longer need. Logs failures."""
+    for folder in route_records.folders():
+        try:
+            with _locked(folder, fcntl.LOCK_EX | fcntl.LOCK_NB):
+                _tend(folder)
+        except RoutesFailedError as error:
+            if not isinstance(error.__cause__, BlockingIOError):
+                _log.warning("warning: %s: %s", folder, error.message)
+
+
+def _tend(folder: Path) -> None:
+    holder, record = Holder(folder), route_records.read(folder)
+    if record.empty or not route_records.lives(folder):
+        if not holder.runs() or (record.empty and (folder / "record").exists()):
+            holder.remove()
+        return
+    if _paused(route_records.init_of(folder)):
+        if not holder.runs() or record.fenced:  # otherwise keep out of the pause's way
+            holder.mend(record)
+        return
+    holder.mend(record)
+    closed = {flow for flow, _ in record.flows}
+    for _ in range(3):  # a listing may skip a socket when others come and go
+        closed = closed and closed - socket_peers.flows()
+    # A tree that runs has no move to wait for: its guard resumed it.
+    needed = replace(record, flows=tuple(each for each in record.flows if each[0] not in closed), fenced=())
+    if needed != record:
+        _store(folder, needed)
+
+
+def _paused(init: int) -> bool:
+    with suppress(procfs.ProcessGoneError):
+        return any(procfs.read_stat(child).state in "TtD" for child in procfs.children(init))
+    return True
