@@ -1,0 +1,94 @@
+"""Locked connections are silent, now and after their owner has died. Each test has a network of its own."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import socket
+import subprocess
+from collections.abc import Iterator
+from datetime import timedelta
+from ipaddress import ip_address
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.snapshot.guard import Guard, put_right
+from cw_snapshot.snapshot.kernel import nft
+from cw_snapshot.snapshot.network import lock, old_addresses, socket_peers
+from cw_snapshot.snapshot.work_folder import WorkFolder
+
+pytestmark = pytest.mark.root
+_CLONE_NEWNET = 0x40000000
+_PORT = 7000
+
+
+@pytest.fixture
+def listener() -> Iterator[socket.socket]:
+    libc = ctypes.CDLL(None)
+    with Path("/proc/thread-self/ns/net").open() as home:
+        assert libc.unshare(_CLONE_NEWNET) == 0
+        try:
+            subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+            with socket.create_server(("::", _PORT), family=socket.AF_INET6, dualstack_ipv6=True) as sock:
+                yield sock
+        finally:
+            assert libc.setns(home.fileno(), _CLONE_NEWNET) == 0
+
+
+def lock_as_seen(sock: socket.socket) -> None:
+    local, remote = (
+        ip_address(e[0].removeprefix("::ffff:")) for e in (sock.getsockname(), sock.getpeername())
+    )
+    nft.apply(lock.rules("held", [lock.Connection(local, sock.getsockname()[1], remote, _PORT)]))
+
+
+def hears_nothing(sock: socket.socket) -> None:
+    with pytest.raises(BlockingIOError):  # loopback delivers at once
+        sock.recv(1, socket.MSG_DONTWAIT)
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "::1", "::ffff:127.0.0.1"])
+@pytest.mark.parametrize("already_dead", [False, True])
+def test_a_guard_leaves_no_orphan(listener: socket.socket, address: str, *, already_dead: bool) -> None:
+    with socket.create_connection((address, _PORT)) as sock:
+        lock_as_seen(sock)
+        sock.send(b"never delivered")
+        tree = subprocess.Popen(["sleep", "300"], pass_fds=[sock.fileno()])
+    work = WorkFolder(f"orphans-{os.getpid()}")
+    guard = Guard(work, "restore", os.getpid(), give_up=timedelta(seconds=1), log=Path(os.devnull))
+    try:
+        guard.root(tree.pid)
+        guard.lock_table("held")
+        if already_dead:
+            tree.kill()
+            tree.wait()
+        put_right(work.path)
+    finally:
+        work.remove()
+        guard.close()
+        tree.kill()
+        tree.wait()
+    assert not nft.tables()
+    assert not [flow for flow in socket_peers.flows() if flow.remote_port == _PORT]
+    with listener.accept()[0] as peer:
+        hears_nothing(peer)
+
+
+def test_a_lock_matches_a_redirected_connection(listener: socket.socket) -> None:
+    old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"})
+    with socket.create_connection(("127.0.0.9", _PORT)) as sock, listener.accept()[0] as peer:
+        assert peer.getsockname()[0] == "::ffff:127.0.0.2"
+        lock_as_seen(sock)
+        for sender, receiver in ((sock, peer), (peer, sock)):
+            sender.send(b"x")
+            hears_nothing(receiver)
+        lock.release("held")
+        assert sock.recv(1) == peer.recv(1) == b"x"
+
+
+def test_a_spared_port_is_not_redirected(listener: socket.socket) -> None:
+    old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"})
+    old_addresses.spare(_PORT)
+    with socket.create_connection(("127.0.0.9", _PORT)), listener.accept()[0] as peer:
+        assert peer.getsockname()[0] == "::ffff:127.0.0.9"
