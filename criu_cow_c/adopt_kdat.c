@@ -1,13 +1,15 @@
 /* criu probes the kernel at every request unless it finds the results in /run/criu.kdat, and writes that file
- * only to a tmpfs (criu/kerndat.c, kerndat_save_cache). CW_ADOPT_KDAT names a folder on a tmpfs to use instead,
- * so that the probing is over before the pause, whatever /run is. */
+ * only to a tmpfs (criu/kerndat.c, kerndat_save_cache). CW_ADOPT_KDAT names a folder on a tmpfs to use if /run
+ * is none, so that the probing can be done before the pause. */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <limits.h>
+#include <linux/magic.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/vfs.h>
 #include <unistd.h>
 
 #define EXPORTED __attribute__((visibility("default")))
@@ -15,6 +17,9 @@
 static const char *redirected(const char *path, char other[PATH_MAX])
 {
 	if (strcmp(path, "/run/criu.kdat") && strcmp(path, "/run/criu.kdat.tmp"))
+		return path;
+	struct statfs run;
+	if (!statfs("/run", &run) && run.f_type == TMPFS_MAGIC)
 		return path;
 	const char *folder = getenv("CW_ADOPT_KDAT");
 	return folder && snprintf(other, PATH_MAX, "%s%s", folder, strrchr(path, '/')) < PATH_MAX ? other : path;

@@ -17,8 +17,8 @@ with DataLoader workers crashed).
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -50,6 +50,8 @@ from cw_snapshot.snapshot.launch import (
     stopped_tree,
     wait_gone,
 )
+from cw_snapshot.snapshot.memory import windows
+from cw_snapshot.snapshot.memory.family_staging import StagedFamily
 from cw_snapshot.snapshot.memory.pages import ProcessSink
 from cw_snapshot.snapshot.memory.staging import Staging
 from cw_snapshot.snapshot.network import listening
@@ -205,16 +207,26 @@ class NodeRestore:
 
     def start(self) -> Staging:
         """Start criu ahead of :meth:`skeleton`. The images may be earlier ones of a tree that still runs."""
-        self._staging = Staging(self.images)
-        self._launch(skeleton.distant_pid(skeleton.used_pids(self.images), procfs.pid_max()))
-        assert self._session is not None and self.launched is not None
-        self._session.warm_up(self._limits.skeleton)
-        self._staging.attach(host_pid(self.launched.init, self.launched.command))
-        if why := self._staging.obstacle:
+        staging = self._staging = Staging(windows.lay_out(self.images), self._criu)
+        self._launch(skeleton.distant_pid).wait_warm(self._limits.skeleton)
+        if why := staging.obstacle:
             self.notes.append(f"memory is copied in the pause, and forked processes stop sharing it: {why}")
-        return self._staging
+        return staging
 
-    def _launch(self, last_pid: int) -> None:
+    @contextmanager
+    def family_sinks(self, streams: Mapping[str, int]) -> Iterator[dict[str, StagedFamily]]:
+        """After :meth:`prepare`, start criu and stage families that :meth:`image_sinks` was not given."""
+        made = {n: StagedFamily(self.images, n, file.write) for n, file in self.image_sinks(streams).items()}
+        if not windows.obstacle(self._criu):
+            self._staging = Staging([w for family in made.values() for w in family.windows], self._criu)
+            self._launch(skeleton.pid_floor)
+            for family in made.values():
+                family.staging = None if self._staging.obstacle else self._staging
+        yield made
+        for family in made.values():
+            family.hand_out()
+
+    def _launch(self, floor: Callable[[set[int], int], int]) -> CriuSession:
         assert self._guard is not None, "image_sinks() comes first"
         self.launched, self._session, self._images_fd = start_restorer(
             self._criu,
@@ -222,11 +234,15 @@ class NodeRestore:
             environment={BEGAN: str(self._metadata.get("began", ""))},
             log=self._output,
             status=self._status,
-            last_pid=last_pid,
+            last_pid=floor(skeleton.used_pids(self.images), procfs.pid_max()),
             until=self._until,
             steps=self._staging.table.fd if self._staging else None,
         )
         self._guard.root(self.launched.init)
+        if self._staging:
+            self._session.warm_up(self._limits.skeleton)
+            self._staging.attach(host_pid(self.launched.init, self.launched.command))
+        return self._session
 
     def renew(self, metadata: Mapping[str, Any]) -> None:
         """Drop the images, to make room for later ones of the same tree. Staged pages stay."""
@@ -255,22 +271,18 @@ class NodeRestore:
         place_restore.forget_modes(self.images)
         skeleton.forget_death_signal(self.images)
         skeleton.come_back_stopped(self.images)
-        skeleton.list_pages_of_all(self.images)
         rewrite(self.images, self._addresses)
 
     def skeleton(self) -> None:
         """Let criu rebuild the tree and hold it at post-restore."""
         opened = OpenedFiles(self.images, self._files)
-        pipes = skeleton.outside_pipes(self.images, self._metadata["stdio"])
-        outputs = {pipe for pipe, fd in pipes.items() if fd}
-        self.uses_log = bool(outputs)
-        skeleton.append_to_log(self.images, outputs)
+        pipes = skeleton.pipes_to_log(self.images, self._metadata["stdio"])
+        self.uses_log = any(pipes.values())
+        skeleton.list_pages_of_all(self.images)
         self._lock()
-        used = skeleton.used_pids(self.images)
-        if self.launched is None:
-            self._launch(skeleton.pid_floor(used, procfs.pid_max()))
-        assert self._session is not None and self.launched is not None
-        if self.launched.command in used:
+        session = self._session or self._launch(skeleton.pid_floor)
+        assert self.launched is not None
+        if self.launched.command in skeleton.used_pids(self.images):
             raise skeleton.PidTakenError(pid=self.launched.command)
         shell_job = self._metadata["shell_job"]
         options = restore_options(self._images_fd, shell_job=shell_job, log_level=self._log_level)
@@ -279,9 +291,10 @@ class NodeRestore:
             options.inherit_fd.add(key=pipe, fd=OFFERED_STDIO + fd)
         if self._staging:
             self._staging.seal(self.images, layouts)
-        self._session.request("RESTORE", options)
+        session.wait_warm(self._limits.skeleton)
+        session.request("RESTORE", options)
         try:
-            self._session.until("post-restore", self._limits.skeleton)
+            session.until("post-restore", self._limits.skeleton)
         finally:
             if self._staging:  # criu only knows that a task exited
                 self._staging.table.check(complete=False)
@@ -318,8 +331,8 @@ class NodeRestore:
 
     def fill(self, runs: Mapping[int, Runs] | None = None) -> None:
         """After :meth:`skeleton`, complete the memory from the staging; see :meth:`Staging.fill`."""
-        assert self._staging is not None, "start() comes first"
-        self._staging.fill(runs)
+        if self._staging:
+            self._staging.fill(runs)
 
     def detach(self) -> tree.Tree:
         """Let criu finish. The tasks stay stopped, and the sockets locked by `table`."""

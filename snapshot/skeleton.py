@@ -108,6 +108,14 @@ def stopped_threads(folder: Path, tree: Tree) -> list[tuple[int, int]]:
     return [(t.ns_pid, tid) for t in tasks if t.ns_pid in ours for tid in t.threads]
 
 
+def pipes_to_log(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
+    """Like :func:`outside_pipes`, and prepare those that were output to become our log."""
+    pipes = outside_pipes(folder, stdio)
+    if outputs := {pipe for pipe, fd in pipes.items() if fd}:
+        append_to_log(folder, outputs)
+    return pipes
+
+
 def forget_death_signal(folder: Path) -> None:
     """Drop PR_SET_PDEATHSIG of the root: the launcher that it was tied to is not restored, and cw-init's exit
     kills the whole tree anyway."""

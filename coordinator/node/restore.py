@@ -32,6 +32,7 @@ from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.rules import Act
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.gpu_restore import restorer
+from cw_snapshot.snapshot.memory.family_staging import is_worth_staging
 from cw_snapshot.snapshot.network import old_addresses
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.privileges import uids_of
@@ -126,6 +127,7 @@ class RestoreWork(Work):
         node, reader = self._restoring
         make_private(self._log.parent)
         sizes = {name: stream.size for name, stream in reader.streams.items() if stream.size is not None}
+        families = {name: sizes.pop(name) for name in list(sizes) if is_worth_staging(name, sizes[name])}
         reader.pour(node.image_sinks(sizes), threads=self._settings.threads)
 
         def pour(record: FileRecord, target: int) -> None:
@@ -136,6 +138,9 @@ class RestoreWork(Work):
                 sink.close()
 
         node.prepare(pour, self._order.redirect_to, self._order.snapshot)
+        if families:
+            with node.family_sinks(families) as sinks:
+                reader.pour(sinks, threads=self._settings.threads)
         return {}
 
     def _skeleton(self) -> Facts:
@@ -155,6 +160,7 @@ class RestoreWork(Work):
             self._place.progress(done, total)
 
         reader.pour(node.sinks(), threads=self._settings.threads, progress=progress)
+        node.fill()
         self.stopped_since = time.monotonic()  # time spent pouring does not count
         return {"poured_bytes": poured}
 

@@ -16,7 +16,7 @@ import re
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -105,15 +105,16 @@ def load(path: Path, module: str, name: str, *, head: str | None = None) -> list
 
     `head` names the message type of the first entry where that differs (pagemap images).
     """
-    out = []
-    for index, payload in enumerate(_payloads(_read(path), path)):
-        entry = message(module, head if head and index == 0 else name)()
-        try:
-            entry.ParseFromString(payload)
-        except Exception as error:  # protobuf's DecodeError has moved between its releases
-            raise ImageDamagedError(path=path, why=str(error)) from error
-        out.append(entry)
-    return out
+    return _parse(_read(path), path, module, name, head)
+
+
+def _parse(data: bytes, path: Path, module: str, name: str, head: str | None = None) -> list[Any]:
+    payloads = list(_payloads(data, path))
+    first, other = message(module, head or name), message(module, name)
+    try:
+        return [*map(first.FromString, payloads[:1]), *map(other.FromString, payloads[1:])]
+    except Exception as error:  # protobuf's DecodeError has moved between its releases
+        raise ImageDamagedError(path=path, why=str(error)) from error
 
 
 def head(path: Path, module: str, name: str) -> Any:
@@ -189,7 +190,14 @@ class Vma:
 
 def vmas(folder: Path, ns_pid: int) -> list[Vma]:
     """The mappings of a process, in address order."""
-    (mm,) = load(folder / f"mm-{ns_pid}.img", "mm", "mm_entry")
+    path = folder / f"mm-{ns_pid}.img"
+    return list(_vmas(_read(path), path))
+
+
+@lru_cache(maxsize=64)
+def _vmas(data: bytes, path: Path) -> list[Vma]:
+    """Several steps of a pause ask for the same thousands of mappings."""
+    (mm,) = _parse(data, path, "mm", "mm_entry")
     return [
         Vma(v.start, v.end, v.prot, v.flags, v.status, v.madv, v.shmid, v.fdflags) for v in mappings_of(mm)
     ]
@@ -227,6 +235,11 @@ def memory_maps(folder: Path) -> dict[int, Any]:
     """The mm image of each process that has memory, by pid."""
     pids = [task.ns_pid for task in tasks(folder) if has_memory(folder, task.ns_pid)]
     return {pid: load(folder / f"mm-{pid}.img", "mm", "mm_entry")[0] for pid in pids}
+
+
+def pagemap(folder: Path, ns_pid: int) -> list[Any]:
+    """The head of a pagemap image, then its entries."""
+    return load(folder / f"pagemap-{ns_pid}.img", "pagemap", "pagemap_entry", head="pagemap_head")
 
 
 def remapped(folder: Path) -> set[int]:

@@ -111,7 +111,7 @@ class CriuSession:
         self._log = log
         self._rpc = rpc()
         self._death_error = death
-        self._ended = False
+        self._asked = self._ended = False
         self.died = False
         """Whether criu exited without a final response or had to be killed."""
 
@@ -130,15 +130,21 @@ class CriuSession:
         self._send(self._rpc.criu_req(type=self._rpc.criu_req_type.Value(kind), opts=options))
 
     def warm_up(self, limit: timedelta) -> None:
-        """Wait until criu has started and has cached the kernel's features (criu/cr-service.c,
-        handle_feature_check).
+        """Wait until criu has started, and let it cache the kernel's features in the background
+        (criu/cr-service.c, handle_feature_check). :meth:`wait_warm` must precede the request."""
+        self._ask(type=self._rpc.VERSION)
+        self.wait_warm(limit)
+        self._ask(type=self._rpc.FEATURE_CHECK, features=self._rpc.criu_features(mem_track=False))
 
-        :raises CriuFailedError: it can't work on this kernel.
-        """
-        features = self._rpc.criu_features(mem_track=False)
-        self._send(self._rpc.criu_req(type=self._rpc.FEATURE_CHECK, features=features, keep_open=True))
-        self.finish(limit)
-        self._ended = False
+    def _ask(self, **question: Any) -> None:
+        self._send(self._rpc.criu_req(keep_open=True, **question))
+        self._asked = True
+
+    def wait_warm(self, limit: timedelta) -> None:
+        """:raises CriuFailedError: criu can't work on this kernel."""
+        if self._asked:
+            self.finish(limit)
+            self._asked = self._ended = False
 
     def _send(self, message: Any) -> None:
         try:

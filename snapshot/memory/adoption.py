@@ -35,7 +35,7 @@ def arrange(
     :param criu: its pid.
     :returns: by pid, the mappings that will have their pages from `sources`, and no others.
     """
-    parents = _forked_by(images.tasks(folder))
+    parents = forked_by(images.tasks(folder))
     areas = _premap_areas(criu, layouts)
     adopted = {}
     needs: dict[int, set[Window]] = defaultdict(set)
@@ -60,7 +60,7 @@ def arrange(
     return adopted
 
 
-def _forked_by(tasks: Sequence[images.ImagedTask]) -> dict[int, int]:
+def forked_by(tasks: Sequence[images.ImagedTask]) -> dict[int, int]:
     """The parent of each task that descends from criu without a detour, parents first. A helper forks those
     children of the root that are in somebody else's session (criu/pstree.c, prepare_pstree_ids)."""
     root, *others = tasks

@@ -90,7 +90,7 @@ class StepTable:
     def publish(self) -> None:
         if self._count >= _MOST_ROWS:
             raise AdoptionFailedError(why=f"it is scattered over {self._count} pieces")
-        os.ftruncate(self.fd, _MOST_ROWS * _ROW_BYTES)
+        os.ftruncate(self.fd, (_MOST_ROWS if self._count else 1) * _ROW_BYTES)
         with open(self.fd, "wb", closefd=False) as file:
             file.seek((1 + self._published) * _ROW_BYTES)
             file.writelines(np.asarray(rows, np.int64).tobytes() for rows in self._waiting)

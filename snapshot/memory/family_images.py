@@ -99,7 +99,7 @@ def _cut(vma: Any, cuts: npt.NDArray[np.uint64]) -> list[Any]:
 
 def link(folder: Path) -> None:
     """Let criu find the families at a restore."""
-    if (folder / FOLDER).is_dir():
+    if (folder / FOLDER).is_dir() and not (folder / _LINK).is_symlink():
         (folder / _LINK).symlink_to(FOLDER)
 
 

@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.vm_io import Piece, ProcessMemory, UnwritableError
 from cw_snapshot.snapshot.memory import adoption, windows
@@ -61,15 +62,15 @@ class _Process:
 class Staging:
     """The pages of one tree, by pid in its namespace.
 
-    :param folder: images that show roughly which mappings the tree will have.
+    :param wanted: the windows that `criu` is to make.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self.obstacle = windows.obstacle()
+    def __init__(self, wanted: list[Window], criu: Criu) -> None:
+        self.obstacle = windows.obstacle(criu)
         """Why pages that could be adopted are poured; empty if they are not."""
         self.adopted_bytes = 0
         self.poured_bytes = 0
-        self._windows = [] if self.obstacle else windows.lay_out(folder)
+        self._windows = [] if self.obstacle else wanted
         self._processes: dict[int, _Process] = defaultdict(_Process)
         self._lock = threading.RLock()
         self._copied = threading.Condition()

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.adoption_table import huge_page_bytes
 from cw_snapshot.snapshot.memory.family_images import run_of
@@ -20,6 +21,8 @@ _MAP_NORESERVE = 0x4000
 _VMA_REGULAR, _VMA_HEAP, _VMA_NOT_ACCOUNTABLE = 1, 1 << 5, 1 << 18
 """criu/include/image.h."""
 _STRICT_OVERCOMMIT = 2
+_NEWEST_CRIU = (4, 2)
+"""Adoption relies on criu's internals. Raise this when tests/root/test_adoption.py passes with the next."""
 
 
 @dataclass(eq=False, slots=True)
@@ -51,43 +54,55 @@ def bounds(vmas: list[Any]) -> tuple[Addresses, Addresses]:
 
 def adoptable(folder: Path, pid: int, mm: Any) -> list[Any]:
     """The entries of an mm image that are plain anonymous memory into which criu puts nothing itself."""
-    plain = [
+    return plain(mm, images.pagemap(folder, pid)[1:])
+
+
+def plain(mm: Any, pages: list[Any]) -> list[Any]:
+    """Like :func:`adoptable`, given the pagemap entries that criu restores."""
+    found = [
         v
         for v in mm.vmas
         if v.status & ~(_VMA_HEAP | _VMA_NOT_ACCOUNTABLE) == _VMA_REGULAR | images.VMA_ANON_PRIVATE
         and v.flags & ~_MAP_NORESERVE == images.MAP_PRIVATE | images.MAP_ANONYMOUS
         and v.prot == mmap.PROT_READ | mmap.PROT_WRITE
     ]
-    _, *pages = images.load(folder / f"pagemap-{pid}.img", "pagemap", "pagemap_entry", head="pagemap_head")
     guards = [(v.start, v.end - v.start) for v in mm.vmas if v.status & images.VMA_GUARD]
-    taken = Ranges.of([*map(run_of, pages), *guards]).bytes_in(*bounds(plain))
-    return [v for v, size in zip(plain, taken.tolist(), strict=True) if not size]
+    taken = Ranges.of([*map(run_of, pages), *guards]).bytes_in(*bounds(found))
+    return [v for v, size in zip(found, taken.tolist(), strict=True) if not size]
 
 
-def obstacle() -> str:
+def obstacle(criu: Criu) -> str:
     """What forbids windows here, if anything. They take far more address space than memory."""
+    if criu.version[:2] > _NEWEST_CRIU:
+        return f"adoption is not tested with criu {criu.version_text}"
     if int(Path("/proc/sys/vm/overcommit_memory").read_text()) == _STRICT_OVERCOMMIT:
         return "vm.overcommit_memory is 2"
-    for name in ("RLIMIT_AS", "RLIMIT_DATA"):
+    for name in ("RLIMIT_AS", "RLIMIT_DATA", "RLIMIT_FSIZE"):
         if resource.getrlimit(getattr(resource, name))[0] != resource.RLIM_INFINITY:
             return f"{name} is set"
     return ""
 
 
 def lay_out(folder: Path) -> list[Window]:
-    """Windows for a skeleton. Similar mappings near each other share one, because they may yet merge."""
+    """Windows for all processes of a skeleton."""
+    found = []
+    for pid, mm in images.memory_maps(folder).items():
+        found += around(pid, [(v.start, v.end, v.flags, advice_of(v)) for v in adoptable(folder, pid, mm)])
+    return found
+
+
+def around(owner: int, mappings: list[tuple[int, int, int, int]]) -> list[Window]:
+    """Windows for (start, end, flags, advice). Similar neighbours share one, because they may yet merge."""
     # mmap and fork refuse a single mapping that exceeds the machine's memory (mm/util.c, __vm_enough_memory).
     largest = procfs.meminfo()["MemTotal"] * 3 // 4
     margin = largest // 16 & -huge_page_bytes()
     found = []
-    for pid, mm in images.memory_maps(folder).items():
-        latest: dict[tuple[int, int], Window] = {}
-        for vma in adoptable(folder, pid, mm):
-            kind = vma.flags, advice_of(vma)
-            window = latest.get(kind)
-            if window is None or vma.start > window.end or vma.end + margin - window.start > largest:
-                window = latest[kind] = Window(pid, *kind, start=max(vma.start - margin, 0), end=0)
-                found.append(window)
-            window.end = vma.end + margin
-            window.claimed.append((vma.start, vma.end))
+    latest: dict[tuple[int, int], Window] = {}
+    for start, end, flags, advice in sorted(mappings):
+        window = latest.get((flags, advice))
+        if window is None or start > window.end or end + margin - window.start > largest:
+            window = latest[flags, advice] = Window(owner, flags, advice, max(start - margin, 0), end)
+            found.append(window)
+        window.end = end + margin
+        window.claimed.append((start, end))
     return found
