@@ -209,6 +209,7 @@ class NodeRestore:
         """Start criu ahead of :meth:`skeleton`. The images may be earlier ones of a tree that still runs."""
         staging = self._staging = Staging(windows.lay_out(self.images), self._criu)
         self._launch(skeleton.distant_pid).wait_warm(self._limits.skeleton)
+        images.load_restore_messages()
         if why := staging.obstacle:
             self.notes.append(f"memory is copied in the pause, and forked processes stop sharing it: {why}")
         return staging

@@ -73,6 +73,13 @@ def load_messages() -> None:
     message("remap_file_path", "remap_file_path_entry")
 
 
+def load_restore_messages() -> None:
+    """Like :func:`load_messages`, for the destination of a move."""
+    load_messages()
+    for module in ("core", "fs", "ghost_file", "inventory"):
+        message(module, f"{module}_entry")
+
+
 def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()

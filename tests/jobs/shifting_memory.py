@@ -61,7 +61,7 @@ if not os.fork():
     fill(0), advise(1, 1, mmap.MADV_DONTNEED), new(100, 3), fill(100, 3)
     if not os.fork():
         name = "grandchild"
-        fill(101)
+        fill(101), os.setsid()
 elif not os.fork():
     name = "leaving"
 else:

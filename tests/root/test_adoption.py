@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import mmap
 import os
 import signal
 import subprocess
@@ -15,6 +16,13 @@ from typing import Any
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.coordinator.lead.requests import RestoreRequest
+from cw_snapshot.coordinator.lead.site import Quiet
+from cw_snapshot.coordinator.lead.this_machine import ThisMachine
+from cw_snapshot.coordinator.settings import load_settings
+from cw_snapshot.storage.repository import Repository
+from cw_snapshot.snapshot.memory import windows
+from cw_snapshot.snapshot.memory.staging import Staging
 from tests.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
@@ -51,13 +59,17 @@ def look(engine: Engine, root: int) -> dict[str, Any]:
     return seen | {"huge": procfs.anonymous_huge_bytes(root)}
 
 
-@contextmanager
-def rebuilt(engine: Engine, *fault: str) -> Iterator[tuple[dict[str, Any], dict[str, Any]]]:
-    """Yields what the job was like at the end, and the report of staged_restore.py."""
+def start(engine: Engine) -> int:
     (data := engine.folder / "data").write_bytes(b"file" * MIB)
     engine.job("job", [sys.executable, "-S", TESTS / "jobs/shifting_memory.py", data])
     eventually("all have begun", lambda: engine.log("job") == MEMBERS * ["ready"])
-    root = engine.root("job")
+    return engine.root("job")
+
+
+@contextmanager
+def rebuilt(engine: Engine, *fault: str) -> Iterator[tuple[dict[str, Any], dict[str, Any]]]:
+    """Yields what the job was like at the end, and the report of staged_restore.py."""
+    root = start(engine)
     command = [
         sys.executable,
         "-P",
@@ -102,3 +114,24 @@ def test_pages_are_poured_where_address_space_is_limited(engine: Engine) -> None
 def test_nothing_runs_if_criu_and_the_table_disagree(engine: Engine, fault: str) -> None:
     with rebuilt(engine, fault) as (_, report):
         assert report.get("error") == "AdoptionFailedError", report
+
+
+@pytest.mark.parametrize("room", [True, False])
+def test_a_restore_adopts_families_if_criu_has_room(engine: Engine, monkeypatch: pytest.MonkeyPatch, room: bool) -> None:
+    root = start(engine)
+    ask(engine, root, signal.SIGUSR1)
+    before = look(engine, root)
+    engine.take("job", "--stop")
+    stagings, attach, around = [], Staging.attach, windows.around
+    monkeypatch.setattr(Staging, "attach", lambda self, criu: (stagings.append(self), attach(self, criu)))
+    if not room:
+        too_large = windows.Window(0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, 0, 0, 1 << 60)
+        monkeypatch.setattr(windows, "around", lambda *words: [*around(*words), too_large])
+    repository = Repository.open(engine.repository)
+    here = ThisMachine(engine.store, load_settings(engine.environment, {}))
+    restore(RestoreRequest(repository.find("latest:job")), here, repository, Quiet())
+    assert (stagings[0].adopted_bytes > 90 * MIB) == room
+    after = look(engine, engine.root("job"))
+    assert after["content"] == before["content"]
+    assert after["memory"] < before["memory"] + 15 * MIB
+    engine.assert_clean()
