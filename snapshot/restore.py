@@ -301,6 +301,7 @@ class NodeRestore:
                 self._staging.table.check(complete=False)
         restored = tree.find(host_pid(self.launched.init, images.tasks(self.images)[0].ns_pid))
         self._pids = {m.ns_pid: m.pid for m in restored.members}
+        skeleton.refuse_strays(layouts, self._pids)
         opened.check(self._pids)
         for pid, layout in layouts.items():
             self._sinks[pid] = ProcessSink(self._pids[pid], *layout)
@@ -344,10 +345,7 @@ class NodeRestore:
         return stopped_tree(self.launched, images.tasks(self.images)[0].ns_pid, self._limits.go)
 
     def hand_over(self) -> None:
-        """After :meth:`detach`, let the tree and its lock survive our death.
-
-        :raises GuardActedError: the guard has removed them.
-        """
+        """After :meth:`detach`, let the tree and its lock survive our death. Raises `GuardActedError`."""
         assert self._guard is not None
         self._guard.went()
         self._guard.refuse_if_acted()

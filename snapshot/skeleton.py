@@ -37,6 +37,22 @@ class PidTakenError(CwError):
     exit_code = ExitCode.ABORTED
 
 
+class StrayTasksError(CwError):
+    """criu restored some processes outside the job's tree; the half-made tree was removed.
+
+    Fix: this happens to daemons that the job's root had adopted as a subreaper. Run them in the foreground,
+    and take again.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+def refuse_strays(imaged: Collection[int], restored: Collection[int]) -> None:
+    """:raises StrayTasksError: a pid of the images is not in the restored tree."""
+    if strays := sorted(set(imaged) - set(restored)):
+        raise StrayTasksError(evidence=[f"pid {pid}" for pid in strays])
+
+
 def image_sinks(folder: Path, streams: Mapping[str, int]) -> dict[str, FileSink]:
     """New files in `folder` for the streams that are criu's images; `streams` gives their sizes."""
     folders = {"image": folder, family_images.FOLDER: folder / family_images.FOLDER}

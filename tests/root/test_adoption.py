@@ -15,14 +15,15 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.coordinator.lead.requests import RestoreRequest
+from cw_snapshot.coordinator.lead.restore import restore
 from cw_snapshot.coordinator.lead.site import Quiet
 from cw_snapshot.coordinator.lead.this_machine import ThisMachine
 from cw_snapshot.coordinator.settings import load_settings
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.memory import windows
 from cw_snapshot.snapshot.memory.staging import Staging
+from cw_snapshot.storage.repository import Repository
 from tests.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
@@ -117,7 +118,9 @@ def test_nothing_runs_if_criu_and_the_table_disagree(engine: Engine, fault: str)
 
 
 @pytest.mark.parametrize("room", [True, False])
-def test_a_restore_adopts_families_if_criu_has_room(engine: Engine, monkeypatch: pytest.MonkeyPatch, room: bool) -> None:
+def test_a_restore_adopts_families_if_criu_has_room(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, room: bool
+) -> None:
     root = start(engine)
     ask(engine, root, signal.SIGUSR1)
     before = look(engine, root)

@@ -12,7 +12,14 @@ from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import ImageDamagedError
-from cw_snapshot.snapshot.skeleton import _PID_ROOM, enter_anew, pid_floor
+from cw_snapshot.snapshot.skeleton import (
+    _PID_ROOM,
+    StrayTasksError,
+    distant_pid,
+    enter_anew,
+    pid_floor,
+    refuse_strays,
+)
 
 
 def test_above_the_highest() -> None:
@@ -65,3 +72,15 @@ def test_only_what_was_interrupted_is_entered_anew(tmp_path: Path) -> None:
     core_image(tmp_path, 8, 0)
     with pytest.raises(ImageDamagedError):
         enter_anew(tmp_path, [8])
+
+
+def test_a_running_job_has_room_for_more_pids() -> None:
+    assert distant_pid({2, 7, 30}, 32768) == 16399
+    assert distant_pid({2, 100, 32700}, 32768) == 16400
+
+
+def test_processes_outside_the_restored_tree_are_named() -> None:
+    refuse_strays({2}, {2, 3})
+    with pytest.raises(StrayTasksError) as caught:
+        refuse_strays({2, 5}, {2, 3})
+    assert list(caught.value.evidence) == ["pid 5"]
