@@ -17,6 +17,13 @@ add_executable(cw-init init.c init_options.c io_uring_filter.c others.c safe_ope
 add_executable(cw-ranks ranks.c)
 target_link_options(cw-ranks PRIVATE -static)
 
+add_library(cw_bind_aside MODULE bind_aside.c)
+set_target_properties(cw_bind_aside PROPERTIES PREFIX "")
+install(TARGETS cw_bind_aside LIBRARY DESTINATION cw_snapshot/native)
+
+add_executable(cw-rewind rewind_stopped.c rewind.c)
+install(TARGETS cw-rewind RUNTIME DESTINATION cw_snapshot/native)
+
 add_executable(cw-keeper keeper.c)
 
 add_executable(cw-guard guard.c plan.c repair.c repair_files.c tables.c tasks.c inject.c journal.c)

@@ -6,7 +6,7 @@ import ipaddress
 import os
 import struct
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -162,6 +162,34 @@ def sockets(folder: Path) -> list[dict[str, Any]]:
             name = bytes(entry.usk.name).rstrip(b"\0").replace(b"\0", b"@").decode(errors="replace")
             found.append({"kind": "unix", "state": "", "local": name, "remote": ""})
     return found
+
+
+def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
+    """TCP and UDP sockets of a running tree, in the form of :func:`sockets`
+    (Documentation/networking/proc_net_tcp.rst).
+
+    :param links: the link texts of its descriptors.
+    """
+    found = []
+    for name in ("tcp", "tcp6", "udp", "udp6"):
+        with suppress(FileNotFoundError):  # no IPv6
+            for row in map(str.split, (procfs.PROC / f"{pid}/net/{name}").read_text().splitlines()[1:]):
+                if f"socket:[{row[9]}]" in links:
+                    kind, state, remote = name[:3], int(row[3], 16), _endpoint(row[2])
+                    found.append(
+                        {
+                            "kind": kind,
+                            "state": _TCP_STATES.get(state, str(state)) if kind == "tcp" else "",
+                            "local": _endpoint(row[1]),
+                            "remote": "" if remote.endswith(":0") else remote,
+                        }
+                    )
+    return found
+
+
+def _endpoint(text: str) -> str:
+    digits, port = text.split(":")
+    return f"{_address([int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)])}:{int(port, 16)}"
 
 
 def _address(words: Sequence[int]) -> str:

@@ -6,7 +6,7 @@ import os
 import select
 import socket
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -115,8 +115,26 @@ class DumpSession:
         :param time_left: returns the limit for the next wait.
         :param copy_held: called if a process got no shadow. criu holds the tasks until it returns.
         """
+        if self.accept(time_left):
+            copy_held()
+            self.release(time_left)
+
+    def accept(self, time_left: Callable[[], timedelta]) -> bool:
+        """Answer post-dump. Returns True if the exit hook holds the tasks, False if criu has finished."""
+        self._session.answer(True)
+        return self._follow(time_left)
+
+    def release(self, time_left: Callable[[], timedelta]) -> None:
+        """End the exit hook's hold, and wait for criu to finish."""
+        try:
+            self._hold.send(b"G")
+        except OSError:
+            self._follow(time_left)  # raises if criu has died, and did not merely stop waiting
+            raise
+        self._follow(time_left)
+
+    def _follow(self, time_left: Callable[[], timedelta]) -> bool:
         session, hold = self._session, self._hold
-        session.answer(True)
         sources: list[socket.socket | CriuSession] = [hold, session]
         while True:
             limit = time_left()
@@ -125,10 +143,8 @@ class DumpSession:
                 raise CriuTimeoutError(stage="the shadows", seconds=limit.total_seconds())
             if hold in ready:
                 if hold.recv(1) == b"H":
-                    copy_held()
-                    hold.send(b"G")
-                else:
-                    sources.remove(hold)
+                    return True
+                sources.remove(hold)
                 continue
             event = session.next("the shadows", limit)
             if not isinstance(event, Callback):
@@ -136,6 +152,7 @@ class DumpSession:
             session.answer(True)
         if not event.success:
             raise session.failure(event)
+        return False
 
     def give_up(self, limit: timedelta, refuse: Callable[[], None]) -> None:
         """Make criu undo its dump and exit.
@@ -144,6 +161,8 @@ class DumpSession:
         :param refuse: raises if the guard has taken over the abort.
         :raises CriuDiedError: criu died or had to be killed.
         """
+        with suppress(OSError):
+            self._hold.shutdown(socket.SHUT_WR)  # the exit hook may be holding the tasks
         try:
             self._session.give_up(limit)
             self._session.close()

@@ -42,6 +42,7 @@ from cw_snapshot.snapshot.memory.shadow_pages import ShadowPages, Stream
 from cw_snapshot.snapshot.memory.task_memory import TaskMemory
 from cw_snapshot.snapshot.memory.vm_flags import Foresight
 from cw_snapshot.snapshot.memory.watch import MemoryWatch
+from cw_snapshot.snapshot.network import moved
 from cw_snapshot.snapshot.phases import Limits, PauseTimes
 from cw_snapshot.snapshot.preflight import headroom, restorability
 from cw_snapshot.snapshot.preflight import rules as preflight
@@ -51,6 +52,27 @@ from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _SPARE_ROOM = 1024
 """Room for processes that start between preflight and the stop."""
+
+
+def stop_guarded(tree: Tree, guard: Guard | None, limits: Limits, times: PauseTimes) -> Tree:
+    """Begin a pause: set the guard's deadlines and stop the tree, in several tries if necessary."""
+    if guard is None or not guard.alive():
+        raise NoGuardError(why="it has exited")
+    tries = limits.stop_tries
+    while True:
+        if limits.pause is not None:
+            guard.deadlines(limits.pause, limits.pause + 2 * limits.give_up)
+        times.begin = time.monotonic()
+        try:
+            stopped = trees.stop(tree, limits.stop, guard.stopped_before)
+        except trees.StopTimeoutError:
+            guard.refuse_if_acted()
+            if not (tries := tries - 1):
+                raise
+            time.sleep(limits.stop.total_seconds())
+        else:
+            times.mark("stopped")
+            return stopped
 
 
 class NodeTake:
@@ -175,37 +197,24 @@ class NodeTake:
 
     def stop(self) -> None:
         """Stop every task. If the tree does not stop in time, resume it and retry."""
-        guard = self._guard
-        if guard is None or not guard.alive():
-            raise NoGuardError(why="it has exited")
-        for attempt in range(self._limits.stop_tries):
-            if self._limits.pause is not None:
-                guard.deadlines(self._limits.pause, self._limits.pause + 2 * self._limits.give_up)
-            self.times = PauseTimes(begin=time.monotonic())
-            try:
-                self.tree = trees.stop(self.tree, self._limits.stop, guard.stopped_before)
-            except trees.StopTimeoutError:
-                guard.refuse_if_acted()
-                if attempt + 1 == self._limits.stop_tries:
-                    raise
-                time.sleep(self._limits.stop.total_seconds())
-                continue
-            self._stopped = True
-            self.times.mark("stopped")
-            return
+        self.tree = stop_guarded(self.tree, self._guard, self._limits, self.times)
+        self._stopped = True
 
     def skeleton(self) -> None:
         """Let criu dump, then read the state that needs a stopped job. criu waits in post-dump."""
         session = self._running_session
         session.freeze(self._left(self._limits.skeleton))
         self.times.mark("frozen")
-        assert self._way is not None
-        self._way.confirm()
+        self._frozen()
         session.dump(self._left(self._limits.skeleton))
         self.times.mark("dumped")
         self._threads = skeleton.stopped_threads(self._images, self.tree)
         self._read_while_stopped()
         self.times.mark("read")
+
+    def _frozen(self) -> None:
+        assert self._way is not None
+        self._way.confirm()
 
     def _left(self, limit: timedelta) -> timedelta:
         """What is left of the pause, at most `limit`."""
@@ -286,6 +295,7 @@ class NodeTake:
         pages = self._pages.streams(self._memory, self._images)
         skeleton.enter_anew(self._images, self._journal.entered_anew())
         self.notes += mended_images.at_leisure(self._images)
+        moved.settle(self._images, self.tree.root.pid)
         return pages + image_streams(self._images, carried)
 
     def lost_to(self, error: Exception) -> CwError | None:

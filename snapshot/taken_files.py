@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from datetime import timedelta
 from pathlib import Path
 
@@ -44,9 +44,7 @@ class TakenFiles:
         :func:`.files.evidence.soon_after`."""
         quiet = job.began if self._goes_on else math.inf
         self._evidence = file_evidence.soon_after(self._evidence, self._root, written, quiet_before=quiet)
-        needed = place_evidence.temporary(job.tmpdir, self._root, job.began, job.uid)
-        needed += place_evidence.imaged(images)
-        self.places = place_evidence.read(needed, self._root, job.began, self._evidence.records)
+        self._find_places(images, job)
         outputs = outputs_of(job.stdio)
         carried = [
             r for r in self._evidence.records if r.carried and not r.our_launcher and r.path not in outputs
@@ -60,3 +58,18 @@ class TakenFiles:
         outputs = outputs_of(job.stdio)
         found = restorability.findings(self.records, self.places, self._root, outputs, goes_on=self._goes_on)
         return found + self._privileges
+
+    def since(
+        self, earlier: Iterable[file_records.FileRecord], images: Path, job: RootFacts
+    ) -> dict[str, CarriedBytes]:
+        """In the pause of a move, instead of :meth:`carry` and :meth:`complete`; see
+        :func:`.files.evidence.since`."""
+        self._evidence = file_evidence.since(earlier, self._evidence, self._root)
+        self.records = self._evidence.records
+        self._find_places(images, job)
+        return self._evidence.carried
+
+    def _find_places(self, images: Path, job: RootFacts) -> None:
+        needed = place_evidence.temporary(job.tmpdir, self._root, job.began, job.uid)
+        needed += place_evidence.imaged(images)
+        self.places = place_evidence.read(needed, self._root, job.began, self._evidence.records)

@@ -55,6 +55,17 @@ class CarriedBytes:
             os.close(fd)
         return cls(parts, size)
 
+    @property
+    def parts(self) -> Sequence[tuple[int, bytes]]:
+        return self._parts
+
+    def is_in(self, path: Path) -> bool:
+        """Whether a file begins with these bytes."""
+        other = CarriedBytes.read(path, self.size)
+        if other.runs() == self.runs():
+            return list(other.parts) == list(self.parts)
+        return other.digest() == self.digest()  # its holes are elsewhere
+
     def digest(self) -> str:
         """BLAKE3 of the whole file, holes as zeros."""
         hasher = blake3()

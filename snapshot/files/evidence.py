@@ -209,17 +209,44 @@ def soon_after(
             settled = not first.carried and first.mtime_ns / 1e9 < quiet_before
             group = [replace(r, mapped=True, settled=settled) for r in group]
         groups[path] = group
+    _carry_volatile(groups, root, carried)
+    for record in leading(_all(groups)):
+        sampled = not draft_kind(record)  # two checkpoints may differ in a few bytes
+        if record.sequential and not record.carried and (content := _digest_of_head(record, root, sampled)):
+            groups[record.path] = [replace(r, digest=content, sampled=sampled) for r in groups[record.path]]
+    return StopEvidence(_all(groups), carried)
+
+
+def _carry_volatile(
+    groups: dict[str, list[FileRecord]], root: Path, carried: dict[str, CarriedBytes]
+) -> None:
     for record in carried_later(_all(groups)):
         with suppress(OSError), hold(record.path, root) as file:
             if _unchanged(record, file):
                 data = CarriedBytes.read(file.path, record.size)
                 if _unchanged(record, file):
                     groups[record.path] = _carry(groups[record.path], data, carried)
-    for record in leading(_all(groups)):
-        sampled = not draft_kind(record)  # two checkpoints may differ in a few bytes
-        if record.sequential and not record.carried and (content := _digest_of_head(record, root, sampled)):
-            groups[record.path] = [replace(r, digest=content, sampled=sampled) for r in groups[record.path]]
-    return StopEvidence(_all(groups), carried)
+
+
+def since(earlier: Iterable[FileRecord], evidence: StopEvidence, root: Path) -> StopEvidence:
+    """Complete :func:`at_stop` within the pause of a move, without hashing anything.
+
+    :param earlier: complete records of the pre-copy. Those of unchanged read-only files still hold.
+    """
+    known = {record.path: record for record in leading(earlier) if not record.writable}
+    groups, carried, same = {}, dict(evidence.carried), list[FileRecord]()
+    for path, group in by_path(evidence.records).items():
+        now, then = lead(group), known.get(path)
+        if then is not None and not now.writable and _version(now) == _version(then):
+            same += (replace(then, id=r.id, flags=r.flags, pos=r.pos) for r in group)
+        else:
+            groups[path] = group if now.ino else _looked_at(group, root)
+    _carry_volatile(groups, root, carried)
+    return StopEvidence(same + _all(groups), carried)
+
+
+def _version(record: FileRecord) -> object:
+    return record.size, record.mode, record.build_id or (record.ino, record.mtime_ns)
 
 
 def _digest_of_head(record: FileRecord, root: Path, sampled: bool) -> str:

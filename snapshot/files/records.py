@@ -6,7 +6,7 @@ import os
 import stat
 import struct
 from collections.abc import Iterable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
@@ -78,7 +78,7 @@ class FileRecord:
 
     def to_json(self) -> dict[str, Any]:
         # Older versions refuse a snapshot with a field that they don't know.
-        return {name: value for name, value in asdict(self).items() if value or name != "settled"}
+        return {f.name: getattr(self, f.name) for f in fields(self) if self.settled or f.name != "settled"}
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> FileRecord:

@@ -99,7 +99,7 @@ def _change(decision: Decision, path: Path, pour: PourFile, tag: str) -> Iterato
             yield f"cut {path} back to {record.size} bytes, the tail is in {saved}"
         case Act.REWRITE:
             # A new file: another process that has the old one mapped must not see it change.
-            saved = _unused(path, f".cw-{tag}")
+            saved = path.with_name(backup_name(path, tag))
             _create_as_it_was(path, record, fill, aside=saved.name)
             yield f"rewrote {path}, its former content is in {saved}"
         case Act.REDIRECT:
@@ -107,6 +107,11 @@ def _change(decision: Decision, path: Path, pour: PourFile, tag: str) -> Iterato
             yield f"redirected {record.path} to {path}"
     if decision.unproven:
         yield f"{record.path}: its first {record.size} bytes could not be fully compared with the snapshot"
+
+
+def backup_name(path: str | Path, tag: str) -> str:
+    """The name that a file would get if :func:`apply` rewrote it now."""
+    return _unused(Path(path), f".cw-{tag}").name
 
 
 def _unused(beside: Path, suffix: str) -> Path:

@@ -15,6 +15,7 @@ import os
 import struct
 from collections.abc import Callable, Iterable
 from functools import cache
+from itertools import pairwise
 
 import numpy as np
 import numpy.typing as npt
@@ -47,6 +48,8 @@ _PM_FRAME = (1 << 55) - 1
 """Page frame number of a present page; 0 without CAP_SYS_ADMIN."""
 _FALLBACK_PAGES = 1 << 17
 """Pages read from the pagemap file at once, 8 bytes each."""
+_NEARBY_PAGES = 512
+_BATCH_PAGES = 1 << 14
 
 Entries = npt.NDArray[np.uint64]
 """Entries of the pagemap file, one per page."""
@@ -238,6 +241,23 @@ class Pagemap:
         present = (found & np.uint64(_PM_PRESENT)) != 0
         frames: npt.NDArray[np.uint64] = np.where(present, found & np.uint64(_PM_FRAME), np.uint64(0))
         return frames
+
+    def shared_frames(self, addresses: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
+        """Page frame numbers at ascending addresses; 0 unless the page is present and mapped elsewhere too.
+        Nearby pages are read in one call."""
+        pages = addresses.view(np.int64) // PAGE_SIZE
+        found = np.empty(len(pages), np.uint64)
+        gaps = np.flatnonzero(np.diff(pages) > _NEARBY_PAGES) + 1
+        for begin, end in pairwise(sorted({*range(0, len(pages), _BATCH_PAGES), *gaps.tolist(), len(pages)})):
+            first = int(pages[begin])
+            entries = np.empty(int(pages[end - 1]) - first + 1, np.uint64)
+            if os.preadv(self._fd, [entries.view(np.uint8).data], first * 8) < entries.nbytes:
+                raise ProcessGoneError(pid=self._pid)
+            if len(entries) > end - begin:
+                entries = entries[pages[begin:end] - first]
+            shared = entries & np.uint64(_PM_PRESENT | _PM_EXCLUSIVE) == np.uint64(_PM_PRESENT)
+            found[begin:end] = (entries & np.uint64(_PM_FRAME)) * shared
+        return found
 
     def sampled_frames(self, start: int, end: int, step: int) -> list[int]:
         """Page frame numbers of the private pages whose page number is a multiple of `step`; only

@@ -58,6 +58,11 @@ class ShadowPages:
         self.extra_memory_bytes = 0
         """What the shadows cost when they were dropped."""
 
+    @property
+    def pids(self) -> Mapping[int, int]:
+        """Our pid of each process's shadow, by the pid that the process has in its own namespace."""
+        return self._shadow
+
     def streams(self, memory: Mapping[int, TaskMemory], folder: Path) -> list[Stream]:
         """The pages of every task, and of the families, whose images are written to `folder`."""
         sources = {}

@@ -132,6 +132,26 @@ def put_right(folder: Path, ns_pid: int, shadow: Flags, saved: Collection[tuple[
         images.store(path, [mm])
 
 
+def correct(folder: Path, ns_pid: int, foreseen: Flags, actual: Flags) -> None:
+    """Make a process's mm image agree with the flags of the stopped process itself. Quick: it looks only at
+    mappings whose flags criu could not know.
+
+    :raises MappingChangedError: a difference can't be corrected.
+    """
+    doubted = {span[1]: text for span, text in actual.items() if "wf" in text or foreseen.get(span) != text}
+    if not doubted:
+        return
+    path = folder / f"mm-{ns_pid}.img"
+    (mm,) = images.load(path, "mm", "mm_entry")
+    for entry in (e for e in images.mappings_of(mm) if e.end in doubted):
+        vma = Vma(entry.start, entry.end, entry.prot, entry.flags, entry.status, entry.madv)
+        names = set(doubted[vma.end].split())
+        if any((name in names) != bool(vma.flags & _MAP_FLAG[name]) for name in _MUST_AGREE):
+            raise MappingChangedError(evidence=[f"pid {ns_pid} {vma.start:x}-{vma.end:x}"])
+        entry.flags, entry.madv = _agreed(vma, names)
+    images.store(path, [mm])
+
+
 def _agreed(vma: Vma, names: set[str]) -> tuple[int, int]:
     flags = vma.flags & ~_MAP_FLAG["nr"] | (_MAP_FLAG["nr"] if "nr" in names else 0)
     madv = vma.madv

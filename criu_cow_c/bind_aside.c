@@ -1,0 +1,162 @@
+/* Preloaded into the criu that rebuilds a moving tree: binds a unix socket without touching its path.
+ *
+ * criu unlinks the path, binds to it, sets its owner and mode, and connects clients to it (criu/sk-unix.c).
+ * On a shared file system that would cut off the source, which may still resume. If the controller has made a
+ * folder PATH.cw-arriving, all this happens to PATH.cw-arriving/.cw-socket instead, which the controller
+ * renames after the verdict (snapshot/move/footprint.py). The socket must still report PATH as its name, so
+ * it is bound with that folder as the root directory.
+ */
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <stddef.h>
+#include <stdio.h>
+#include <string.h>
+#include <sys/socket.h>
+#include <sys/stat.h>
+#include <sys/syscall.h>
+#include <sys/un.h>
+#include <unistd.h>
+
+#define EXPORTED __attribute__((visibility("default")))
+#define SOCKET	 ".cw-socket"
+#define FOLDER	 (O_PATH | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC)
+
+enum { NAME_BYTES = sizeof(struct sockaddr_un) };
+
+/* The controller's folder for a path, or -1. One that somebody else could write does not count. */
+static int open_aside(int at, const char *path)
+{
+	char name[NAME_BYTES + 16];
+	struct stat seen;
+	int error = errno;
+
+	if (!path[0] || snprintf(name, sizeof(name), "%s.cw-arriving", path) >= (int)sizeof(name))
+		return -1;
+	int aside = openat(at, name, FOLDER);
+	if (aside >= 0 && (fstat(aside, &seen) || seen.st_uid || seen.st_mode & 077)) {
+		close(aside);
+		aside = -1;
+	}
+	errno = error;
+	return aside;
+}
+
+static int open_aside_of(const struct sockaddr_un *address, socklen_t size, char path[NAME_BYTES])
+{
+	const size_t head = offsetof(struct sockaddr_un, sun_path);
+
+	if (size <= head || size > sizeof(*address) || address->sun_family != AF_UNIX)
+		return -1;
+	memcpy(path, address->sun_path, size - head);
+	path[size - head] = 0;
+	return open_aside(AT_FDCWD, path);
+}
+
+static int closing(int fd, long result)
+{
+	int error = errno;
+
+	if (fd >= 0)
+		close(fd);
+	errno = error;
+	return (int)result;
+}
+
+static int bind_in_root(int sock, const struct sockaddr_un *address, socklen_t size, char *path)
+{
+	for (char *slash = path; (slash = strchr(slash + 1, '/'));) {
+		*slash = 0;
+		mkdir(path, 0700);
+		*slash = '/';
+	}
+	return syscall(SYS_bind, sock, address, size) ? -1 : rename(path, SOCKET);
+}
+
+EXPORTED int bind(int sock, __CONST_SOCKADDR_ARG to, socklen_t size)
+{
+	char path[NAME_BYTES];
+	int aside = open_aside_of(to.__sockaddr_un__, size, path), result = -1;
+
+	if (aside < 0)
+		return (int)syscall(SYS_bind, sock, to.__sockaddr__, size);
+	int root = open("/", FOLDER), here = open(".", FOLDER);
+	if (root >= 0 && here >= 0 && !fchdir(aside)) {
+		if (!chroot("."))
+			result = bind_in_root(sock, to.__sockaddr_un__, size, path);
+		if (fchdir(root) || chroot(".") || fchdir(here))
+			result = -1;
+	}
+	return closing(aside, closing(root, closing(here, result)));
+}
+
+EXPORTED int connect(int sock, __CONST_SOCKADDR_ARG to, socklen_t size)
+{
+	static const struct sockaddr_un inside = { AF_UNIX, SOCKET };
+	char path[NAME_BYTES];
+	int aside = open_aside_of(to.__sockaddr_un__, size, path);
+	long result = -1;
+
+	if (aside < 0)
+		return (int)syscall(SYS_connect, sock, to.__sockaddr__, size);
+	int here = open(".", FOLDER);
+	if (here >= 0 && !fchdir(aside)) {
+		result = syscall(SYS_connect, sock, &inside, sizeof(inside));
+		if (fchdir(here))
+			result = -1;
+	}
+	return closing(aside, closing(here, result));
+}
+
+/* Point a call's arguments at the socket if it is bound aside. Returns a descriptor to close, or -1. */
+static int divert(int *at, const char **path)
+{
+	int aside = open_aside(*at, *path);
+
+	if (aside >= 0) {
+		*at = aside;
+		*path = SOCKET;
+	}
+	return aside;
+}
+
+EXPORTED int unlinkat(int at, const char *path, int flags)
+{
+	int aside = divert(&at, &path);
+
+	return closing(aside, syscall(SYS_unlinkat, at, path, flags));
+}
+
+EXPORTED int unlink(const char *path)
+{
+	return unlinkat(AT_FDCWD, path, 0);
+}
+
+EXPORTED int fstatat(int at, const char *path, struct stat *seen, int flags)
+{
+	int aside = divert(&at, &path);
+
+	return closing(aside, syscall(SYS_newfstatat, at, path, seen, flags));
+}
+
+EXPORTED int fstatat64(int at, const char *path, struct stat64 *seen, int flags)
+{
+	return fstatat(at, path, (struct stat *)seen, flags); /* one layout on x86_64 */
+}
+
+EXPORTED int fchownat(int at, const char *path, uid_t uid, gid_t gid, int flags)
+{
+	int aside = divert(&at, &path);
+
+	return closing(aside, syscall(SYS_fchownat, at, path, uid, gid, flags));
+}
+
+EXPORTED int fchmodat(int at, const char *path, mode_t mode, int flags)
+{
+	int (*real)(int, const char *, mode_t, int); /* the system call takes no flags */
+	int aside = divert(&at, &path);
+
+	*(void **)&real = dlsym(RTLD_NEXT, "fchmodat");
+	return closing(aside, real(at, path, mode, flags));
+}

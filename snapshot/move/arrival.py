@@ -1,0 +1,290 @@
+"""The destination's part of a move (docs/internals/moving-a-tree.md)."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot import privileges
+from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
+from cw_snapshot.snapshot.files import place_restore
+from cw_snapshot.snapshot.files.place_evidence import Need
+from cw_snapshot.snapshot.files.restore import backup_name
+from cw_snapshot.snapshot.files.rules import Act
+from cw_snapshot.snapshot.launch import Launched
+from cw_snapshot.snapshot.memory.staging import Staging
+from cw_snapshot.snapshot.move import footprint
+from cw_snapshot.snapshot.move.cargo import Cargo
+from cw_snapshot.snapshot.move.files import ArrivingFiles, refuse_if_needed
+from cw_snapshot.snapshot.move.footprint import Made
+from cw_snapshot.snapshot.move.outlines import check as check
+from cw_snapshot.snapshot.move.parcels import Kind, Message, Pages, Unpacker, unpack_runs
+from cw_snapshot.snapshot.move.parked import Parked
+from cw_snapshot.snapshot.network import lock
+from cw_snapshot.snapshot.network.addresses import AddressMap
+from cw_snapshot.snapshot.phases import RestoreLimits
+from cw_snapshot.snapshot.restore import NodeRestore
+
+
+class ArrivalEndedError(CwError):
+    """The destination stopped waiting for the tree: {why}.
+
+    Fix: check the link between the nodes and the logs of their agents, then try again.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+class _Rebuild(NodeRestore):
+    """A restore that leaves alone what the source needs, and knows what it made."""
+
+    sockets: tuple[str, ...] = ()
+    made: tuple[Made, ...] = ()
+
+    def load(self, cargo: Cargo, files: ArrivingFiles, *, running: bool) -> None:
+        """Store a skeleton and decide about its files, instead of :meth:`plan`."""
+        cargo.write_images(self.images)
+        files.carried |= cargo.carried
+        self._decisions = files.decide(self._files, self._metadata, running=running)
+        self._place_decisions = place_restore.decide_all(self._places)
+        refuse_if_needed([*self._decisions, *self._place_decisions])
+        new = [d.record for d in self._decisions if d.creates and not d.record.our_launcher]
+        self._need_trust(privileges.of_plan(self._metadata, new, self.owner))
+        if running:  # else prepare() does it
+            self._need_trust(privileges.of_images(self.images, self.owner))
+
+    def make_room(self, files: ArrivingFiles) -> None:
+        """:meth:`prepare`, with a way back."""
+        coming = [
+            Made(
+                d.record.path, d.inode, backup_name(d.record.path, self._name) if d.act is Act.REWRITE else ""
+            )
+            for d in (*self._decisions, *self._place_decisions)
+            if d.creates and d.act is not Act.REDIRECT
+        ]
+        try:
+            self.prepare(files.pour, None, self._name)
+        finally:
+            for one in set(coming):
+                with suppress(OSError):
+                    if (inode := os.lstat(one.path).st_ino) != one.inode:
+                        self.made += (one._replace(inode=inode),)
+        self.sockets = tuple(p.path for p in self._places if p.need is Need.SOCKET)
+        for path in self.sockets:
+            footprint.divert_socket(path)
+
+    def park(self) -> Parked:
+        tree = self.detach()
+        stopped = frozenset(m.pid for m in tree.living if m.ns_pid in self._metadata["stopped_before"])
+        parked = Parked.of(replace(tree, stopped_before=stopped), self._limits.go, table=self._table)
+        return replace(parked, sockets=self.sockets, made=self.made)
+
+    def abort(self) -> None:
+        super().abort()
+        footprint.drop_sockets(self.sockets)
+        footprint.undo(self.made)
+
+
+class Arrival:
+    """One tree that comes to this node. The parameters are those of a :class:`..restore.NodeRestore`.
+
+    Any thread may call :meth:`take_in` and :meth:`fail`. One thread calls the other methods in the order they
+    are defined; :meth:`abort` undoes everything before :meth:`hand_over`.
+    """
+
+    _parked: Parked
+
+    def __init__(
+        self,
+        *,
+        criu: Criu,
+        name: str,
+        log: Path,
+        status: Path,
+        limits: RestoreLimits,
+        guard_log: Path = Path(os.devnull),
+        log_level: int = LOG_LEVEL,
+        addresses: AddressMap | None = None,
+        until: int | None = None,
+        user: str | None = None,
+        trust: bool = False,
+        number: int = 0,
+    ) -> None:
+        self._begin = partial(
+            _Rebuild,
+            criu=footprint.DivertingCriu(**asdict(criu)),
+            name=name,
+            log=log,
+            status=status,
+            limits=limits,
+            guard_log=guard_log,
+            log_level=log_level,
+            addresses=addresses,
+            until=until,
+            user=user,
+            trust=trust,
+            number=number,
+            table=lock.move_table(name),
+        )
+        self._limits = limits
+        self._files = ArrivingFiles(str(log))
+        self._unpacker = Unpacker()
+        self._restore: _Rebuild | None = None
+        self._changed = threading.Condition()
+        self._staging: Staging | None = None
+        self._writers = 0
+        self._messages: dict[Kind, Message] = {}
+        self._error: BaseException | None = None
+        self.metadata: Mapping[str, Any] = {}
+        """Of the latest skeleton, as in a snapshot."""
+        self.stats: dict[str, Any] = {"adopted_bytes": 0, "poured_bytes": 0}
+
+    @property
+    def launched(self) -> Launched | None:
+        """The tree's cw-init, from :meth:`ahead` on."""
+        return self._restore.launched if self._restore else None
+
+    @property
+    def root(self) -> int:
+        """The root's pid in the tree's namespace, from :meth:`ahead` on."""
+        return int(self.metadata["root"])
+
+    @property
+    def log(self) -> Path | None:
+        """criu's log, until :meth:`end`."""
+        return self._restore.log if self._restore else None
+
+    @property
+    def notes(self) -> list[str]:
+        return self._restore.notes if self._restore else []
+
+    def take_in(self, parcel: memoryview) -> None:
+        """Take one parcel, which need not outlive the call. Pages wait for :meth:`ahead`."""
+        with self._failing():
+            self._raise_if_failed()
+            content = self._unpacker.unpack(parcel)
+            if isinstance(content, Pages):
+                with self._stage() as staging:
+                    if content.pieces:
+                        staging.write(content.ns_pid, content.pieces)
+            elif content is not None:
+                if content.kind in (Kind.FIRST_SHARES, Kind.LAST_SHARES):
+                    with self._stage() as staging:
+                        for (ns_pid, ancestor), runs in zip(content.document, content.parts, strict=True):
+                            staging.share(ns_pid, ancestor, unpack_runs(runs))
+                with self._changed:
+                    self._messages[content.kind] = content
+                    self._changed.notify_all()
+
+    def fail(self, error: BaseException) -> None:
+        """Make whatever waits for the source, now or later, raise this error."""
+        with self._changed:
+            self._error = self._error or error
+            self._changed.notify_all()
+
+    def ahead(self) -> None:
+        """Check the tree's files, start criu, and wait for the pre-copy, or for :meth:`fail`."""
+        with self._failing():
+            cargo = Cargo.from_message(self._await(Kind.FIRST_SKELETON, None))
+            self.metadata = cargo.metadata
+            restore = self._restore = self._begin(cargo.metadata)
+            restore.image_sinks({})
+            restore.load(cargo, self._files, running=True)
+            staging = restore.start()
+            with self._changed:
+                self._staging = staging
+                self._changed.notify_all()
+            self._await(Kind.FIRST_SHARES, None)
+
+    def open(self) -> None:
+        """Get ready for the pause."""
+        self._raise_if_failed()
+        lock.warm()
+
+    def rebuild(self) -> None:
+        """Restore the last skeleton and complete its memory. The tree stays stopped and silent."""
+        restore, staging = self._restore, self._staging
+        assert restore is not None and staging is not None, "ahead() comes first"
+        with self._failing():
+            cargo = Cargo.from_message(self._await(Kind.LAST_SKELETON, self._limits.skeleton))
+            self.metadata = cargo.metadata
+            restore.renew(cargo.metadata)
+            restore.load(cargo, self._files, running=False)
+            restore.make_room(self._files)
+            restore.skeleton()
+            runs = self._await(Kind.RUNS, None)  # the source limits the pause
+            restore.fill(dict(zip(runs.document, map(unpack_runs, runs.parts), strict=True)))
+            self._parked = restore.park()
+        self.stats.update(adopted_bytes=staging.adopted_bytes, poured_bytes=staging.poured_bytes)
+
+    def park(self) -> Parked:
+        """:raises TreeDisturbedError: somebody has resumed or killed a process."""
+        return self._parked.verified()
+
+    def hand_over(self) -> None:
+        """Dismiss the guard: the tree stays parked, whoever dies.
+
+        :raises GuardActedError: it has removed the tree already.
+        """
+        assert self._restore is not None, "ahead() comes first"
+        self._restore.hand_over()
+
+    def end(self) -> None:
+        """Remove the work files. Tree and table stay as they are."""
+        self._close_door()
+        if self._restore is not None:
+            self._restore.end()
+
+    def abort(self) -> None:
+        """Remove all that has arrived."""
+        self._close_door()
+        if self._restore is not None:
+            self._restore.abort()
+
+    def _close_door(self) -> None:
+        self.fail(ArrivalEndedError(why="the move is over"))
+        with self._changed:
+            self._changed.wait_for(lambda: not self._writers, self._limits.go.total_seconds())
+
+    def _raise_if_failed(self) -> None:
+        if self._error is not None:
+            raise self._error
+
+    @contextmanager
+    def _failing(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            self.fail(error)
+            raise
+
+    @contextmanager
+    def _stage(self) -> Iterator[Staging]:
+        with self._changed:
+            self._changed.wait_for(lambda: self._staging is not None or self._error is not None)
+            self._raise_if_failed()
+            assert self._staging is not None
+            self._writers += 1
+        try:
+            yield self._staging
+        finally:
+            with self._changed:
+                self._writers -= 1
+                if self._error is not None:
+                    self._changed.notify_all()
+
+    def _await(self, kind: Kind, limit: timedelta | None) -> Message:
+        seconds = None if limit is None else limit.total_seconds()
+        with self._changed:
+            if not self._changed.wait_for(lambda: kind in self._messages or self._error is not None, seconds):
+                raise ArrivalEndedError(why=f"the source sent nothing for {seconds:.0f} s")
+            self._raise_if_failed()
+            return self._messages.pop(kind)

@@ -1,0 +1,163 @@
+"""Moves within the test's own process, between two network namespaces."""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import secrets
+import subprocess
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from datetime import timedelta
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from cw_snapshot.coordinator.protocol.deadlines import JobSize, restore_limits, take_limits
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.kernel import tree
+from cw_snapshot.snapshot.launch import end_tree, host_pid, launch_job
+from cw_snapshot.snapshot.move.arrival import Arrival
+from cw_snapshot.snapshot.move.carrier import PARCEL_BYTES, Pack
+from cw_snapshot.snapshot.move.departure import Departure
+from cw_snapshot.snapshot.move.parked import Parked
+from tests.engine import eventually
+
+SIZE = JobSize(1000, 20 << 30)
+LIMITS = take_limits(SIZE, timedelta(seconds=60), stop=False)
+_CLONE_NEWNET = 0x40000000
+_libc = ctypes.CDLL(None)
+
+
+@contextmanager
+def on(node: int | None) -> Iterator[None]:
+    """Put this thread into a network namespace; None makes a new one."""
+    with Path("/proc/thread-self/ns/net").open() as home:
+        assert not (_libc.unshare(_CLONE_NEWNET) if node is None else _libc.setns(node, _CLONE_NEWNET))
+        try:
+            yield
+        finally:
+            assert not _libc.setns(home.fileno(), _CLONE_NEWNET)
+
+
+class Job:
+    """A job on the node `here`, with a spare node `there`."""
+
+    def __init__(self, folder: Path, command: Sequence[str], criu: Criu, cleanup: ExitStack) -> None:
+        self.folder, self.criu, self.cleanup, self.log = folder, criu, cleanup, folder / "log"
+        self.here, self.there = self._node(), self._node()
+        (folder / "requests").touch()
+        with on(self.here):
+            launched = launch_job(
+                command, environment=os.environ, folder=folder, log=self.log, status=self.status()
+            )
+        cleanup.callback(end_tree, launched)
+        self.root = host_pid(launched.init, launched.command)
+
+    def status(self) -> Path:
+        """Each cw-init locks the folder of its status."""
+        return Path(self.cleanup.enter_context(TemporaryDirectory()), "status")
+
+    def _node(self) -> int:
+        with on(None):
+            subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+            node = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+        self.cleanup.callback(os.close, node)
+        return node
+
+    def ask(self, request: str) -> str:
+        """See tests/jobs/mover.py."""
+        before = len(self.log.read_text())
+        with (self.folder / "requests").open("a") as requests:
+            requests.write(f"{request}\n")
+        return str(eventually(request, lambda: self.log.read_text()[before:], 30))
+
+    def tables(self) -> str:
+        found = ""
+        for node in (self.here, self.there):
+            with on(node):
+                found += subprocess.check_output(["nft", "list", "tables"], text=True)
+        return found
+
+
+class Move:
+    """Both ends of a move, and the carrier between them, which delivers in reverse order."""
+
+    def __init__(self, job: Job) -> None:
+        self.job, name = job, secrets.token_hex(4)
+        self.link, self._sending = threading.Event(), threading.Event()
+        self.link.set()
+        self.departure = Departure(tree.find(job.root), criu=job.criu, name=f"{name}-from", limits=LIMITS)
+        self.arrival = Arrival(
+            criu=job.criu,
+            name=f"{name}-to",
+            log=job.log,
+            status=job.status(),
+            limits=restore_limits(SIZE),
+        )
+        job.cleanup.callback(self.abort)
+
+    def send(self, parcels: Iterable[Pack], *, urgent: bool = False) -> None:
+        self._sending.set()
+        buffer = memoryview(bytearray(PARCEL_BYTES))
+        for pack in reversed(list(parcels)):
+            assert urgent or self.link.wait()
+            self.arrival.take_in(buffer[: pack(buffer)])
+
+    def ahead(self) -> None:
+        def depart() -> None:
+            try:
+                self.departure.ahead(self)
+            except Exception as error:
+                self.arrival.fail(error)
+            self._sending.set()
+
+        # Both ends look at /proc/PID, which shows the main thread's namespace.
+        with ThreadPoolExecutor() as pool:
+            with on(self.job.here):
+                pool.submit(depart)
+                self._sending.wait()
+            with on(self.job.there):
+                self.arrival.ahead()
+
+    def skeleton(self) -> None:
+        with on(self.job.there):
+            self.arrival.open()
+        with on(self.job.here):
+            self.departure.open()
+            self.departure.stop()
+            self.departure.skeleton()
+
+    def park(self) -> tuple[Parked, Parked]:
+        with on(self.job.there):
+            self.arrival.rebuild()
+        self.departure.drain()
+        ends = (self.departure, self.arrival)
+        old, new = (Parked.from_json(json.loads(json.dumps(end.park().to_json()))) for end in ends)
+        for end in ends:
+            end.hand_over()
+        return old, new
+
+    def settle(self, winner: Parked, loser: Parked) -> None:
+        job = self.job
+        assert winner.intact() and loser.intact()
+        if winner.processes[0].pid != job.root:
+            job.root, job.here, job.there = winner.processes[0].pid, job.there, job.here
+        for _ in range(2):
+            with on(job.here):
+                winner.unlock()
+                winner.resume()
+                winner.keep()
+            with on(job.there):
+                loser.discard()
+        self.departure.end()
+        self.arrival.end()
+
+    def abort(self) -> None:
+        with on(self.job.here):
+            self.departure.abort()
+        with on(self.job.there):
+            self.arrival.abort()
+        self.link.set()

@@ -1,0 +1,160 @@
+"""One tree's move without a coordinator: every byte arrives, and the source can always resume."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import signal
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.guard import TreeBusyError
+from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.move.arrival import check
+from cw_snapshot.snapshot.move.bystander import Bystander
+from cw_snapshot.snapshot.move.departure import CopyLostError
+from cw_snapshot.snapshot.network.addresses import AddressMap
+from tests.engine import alive, eventually
+from tests.mover import LIMITS, Job, Move, on
+
+pytestmark = pytest.mark.root
+MOVER = Path(__file__).parent.parent / "jobs" / "mover.py"
+MIB = 1 << 20
+
+
+@pytest.fixture
+def job() -> Iterator[Job]:
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as cleanup:  # short enough for a socket
+        started = Job(Path(folder), [sys.executable, "-S", str(MOVER)], find_criu(), cleanup)
+        assert started.ask("talk").endswith("[])\n")
+        yield started
+
+
+def shadows(job: Job) -> list[int]:
+    return [pid for pid in procfs.children(procfs.read_stat(job.root).ppid) if pid != job.root and alive(pid)]
+
+
+def observe(job: Job) -> object:
+    return job.ask("digest"), job.ask("talk"), sorted(job.folder.iterdir()), job.tables()
+
+
+def test_every_byte_moves_away_and_back(job: Job) -> None:
+    for away in (True, False):
+        move = Move(job)
+        move.ahead()
+        job.ask("change")
+        before, expected = observe(job), move.departure.changed_bytes()
+        move.skeleton()
+        old, new = move.park()
+        move.settle(new, old)
+        assert observe(job) == before
+        assert not alive(old.init) and not new.intact()
+        assert sum("wf" in flags for flags in procfs.vm_flags(job.root).values()) == 1
+        stats = move.departure.stats
+        assert 3 * MIB < stats["changed_bytes"] < 24 * MIB, "the new child's ballast is not sent again"
+        assert abs(stats["changed_bytes"] - expected) < 2 * MIB
+        if away:
+            assert 32 * MIB < stats["ahead_bytes"] < 64 * MIB, "no zeros, and shared pages once"
+
+
+def test_the_source_resumes_while_the_destination_still_exists(job: Job) -> None:
+    before, talk = observe(job), job.ask("talk")
+    move = Move(job)
+    move.ahead()
+    move.skeleton()
+    old, new = move.park()
+    move.departure.end()
+    move.arrival.end()
+    assert old.intact() and new.intact() and job.tables().count("table") == 2
+    with on(job.here):
+        old.unlock()
+        old.resume()
+    assert job.ask("talk") == talk
+    with on(job.there):
+        new.discard()
+    assert observe(job) == before and not alive(new.init) and not shadows(job)
+
+
+def test_an_abort_does_not_wait_for_a_dead_link(job: Job) -> None:
+    before, move = observe(job), Move(job)
+    move.ahead()
+    with pytest.raises(TreeBusyError):
+        Bystander(tree.find(job.root), name=secrets.token_hex(4), limits=LIMITS).open()
+    move.link.clear()
+    move.skeleton()
+    move.abort()
+    assert observe(job) == before and not shadows(job)
+
+
+def test_a_dead_shadow_calls_the_move_off(job: Job) -> None:
+    before, move = observe(job), Move(job)
+    move.ahead()
+    os.kill(shadow := shadows(job)[0], signal.SIGKILL)
+    eventually("it is dead", lambda: not alive(shadow))
+    with pytest.raises(CopyLostError):
+        move.skeleton()
+    move.abort()
+    assert observe(job) == before
+
+
+@pytest.mark.parametrize("went", [True, False])
+def test_files_that_the_nodes_do_not_share(job: Job, went: bool) -> None:
+    move = Move(job)
+    move.ahead()
+    job.ask("change")
+    before = job.ask("digest"), job.ask("talk")
+    move.skeleton()
+    for name in ("data", "written", "board", "door"):
+        (job.folder / name).rename(job.folder / f"source's {name}")
+    board = job.folder / "board"
+    board.write_bytes(stale := bytes(8 * 4096))
+    shutil.copystat(job.folder / "source's board", board)
+    old, new = move.park()
+    if went:
+        move.settle(new, old)
+        assert (job.ask("digest"), job.ask("talk")) == before
+        job.ask("change")
+        assert (job.folder / "written").read_text() == 2 * "changed\n"
+    else:
+        move.settle(old, new)
+        assert board.read_bytes() == stale
+        assert {p.name for p in job.folder.glob("[!s]*")} == {"board", "log", "requests"}
+
+
+def test_obstacles_are_found_before_any_pause(job: Job) -> None:
+    departure = Move(job).departure
+    assert departure.sample_changes(timedelta()) < 4 * MIB
+    with on(job.there):
+        assert check(departure.outline(), AddressMap({}), job.criu) == []
+    job.ask("lock")
+    with on(job.here):
+        outline = departure.outline() | {"bytes": 1 << 60, "mapped": [str(job.folder / "absent.so")]}
+        codes = {finding.code for finding in check(outline, AddressMap({}), job.criu)}
+    assert codes == {"file-lock", "port-in-use", "no-room", "file-missing"}
+
+
+def test_a_bystander_notices_nothing(job: Job) -> None:
+    before = observe(job)
+    for parks in (False, True):
+        bystander = Bystander(tree.find(job.root), name=secrets.token_hex(4), limits=LIMITS)
+        bystander.open()
+        bystander.stop()
+        if parks:
+            parked = bystander.park()
+            bystander.hand_over()
+            bystander.end()
+            assert parked.intact()
+            parked.resume()
+        else:
+            bystander.abort()
+        assert observe(job) == before
+    tree.stop(tree.find(job.root), LIMITS.open)
+    assert not parked.intact(), "it has run in between"
