@@ -25,11 +25,11 @@ from cw_snapshot.errors import ExitCode
 @settings_options()
 @click.argument("operation", metavar="OP")
 def abort_command(context: Context, operation: str) -> None:
-    """Abort a running take or restore and wait for it to end.
+    """Abort a running take, restore or move and wait for it to end.
 
-    OP is an operation id, a unique prefix of one, `latest`, or `latest:JOB`. After an aborted take the job
-    keeps running. An aborted restore kills what it started, on all nodes. The operation's command receives
-    SIGTERM and exits as if you had sent the signal from a terminal.
+    OP is an operation id, a unique prefix of one, `latest`, or `latest:JOB`. After an aborted take or move
+    the job keeps running. An aborted restore kills what it started, on all nodes. The operation's command
+    receives SIGTERM and exits as if you had sent the signal from a terminal.
     """
     context.store()
     folder = find_operation(context.settings.state_dir, operation)

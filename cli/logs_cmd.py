@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 
 import click
 
@@ -89,8 +90,22 @@ def _reads_of(context: Context, job: ClusterJob, nodes: Sequence[str]) -> Iterat
         )
     names = member_names(job.nodes)
     wanted = [tree for tree, node in enumerate(job.nodes) if not nodes or node in nodes]
-    with context.cluster().connect([job.nodes[tree] for tree in wanted]) as clients:
-        yield {names[tree]: partial(clients[job.nodes[tree]].log, job.id, tree) for tree in wanted}
+    from cw_snapshot.coordinator.lead.move_verdict import located
+
+    cluster, jobs = context.cluster(), context.store().cluster
+    with ExitStack() as stack:
+        client = cache(lambda node: stack.enter_context(cluster.connect([node]))[node])
+
+        def node_of(tree: int) -> str:
+            now = located(jobs, job, cluster)
+            return (now if now.incarnation == job.incarnation else job).nodes[tree]
+
+        def read(tree: int, offset: int, tail: int | None) -> LogBlock:
+            node = node_of(tree)
+            block: LogBlock = client(node).log(job.id, tree, offset, tail)
+            return replace(block, ended=block.ended and node_of(tree) == node)  # it may only have moved
+
+        yield {names[tree]: partial(read, tree) for tree in wanted}
 
 
 def _print(

@@ -31,11 +31,11 @@ def _state(context: Context, job: ClusterJob, unknown: set[str]) -> str:
 
     :param unknown: collects the reasons, which many jobs share.
     """
-    from cw_snapshot.coordinator.lead.cluster_jobs import trees_of
+    from cw_snapshot.coordinator.lead.cluster_jobs import follow
     from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
     try:
-        answers = trees_of(job, context.cluster()).values()
+        answers = follow(context.store().cluster, job, context.cluster())[1].values()
     except CwError as error:
         if job.stopped:
             return "ended"
@@ -82,6 +82,7 @@ def ps_command(context: Context, everything: bool) -> None:
     known = [job for job in readable(on_nodes.names(), on_nodes.find, note) if job]
     unknown: set[str] = set()
     states = {job.id: _state(context, job, unknown) for job in known}
+    known = [on_nodes.find(job.id) or job for job in known]  # asking may have settled a move
     cluster_jobs = [job for job in known if everything or states[job.id] not in ("ended", "lost")]
 
     def text() -> None:

@@ -73,8 +73,8 @@ def require_root() -> None:
         raise NotPermittedError()
 
 
-def write_json(path: Path, document: Any) -> None:
-    """Replace a document: readers see the old or the new one, even after a crash."""
+def write_json(path: Path, document: Any, *, durable: bool = True) -> None:
+    """Replace a document: readers see the old or the new one; if `durable`, even after a crash."""
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
@@ -82,7 +82,8 @@ def write_json(path: Path, document: Any) -> None:
             json.dump(document, file, indent=1)
             file.write("\n")
             file.flush()
-            os.fsync(file.fileno())
+            if durable:
+                os.fsync(file.fileno())
         temporary.replace(path)
     except BaseException as error:
         with suppress(OSError):
@@ -90,7 +91,13 @@ def write_json(path: Path, document: Any) -> None:
         if isinstance(error, OSError) and error.filename is None:
             error.filename = str(path)  # write(2) and fsync(2) know only a descriptor
         raise
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    if durable:
+        sync_folder(path.parent)
+
+
+def sync_folder(folder: Path) -> None:
+    """Make its entries survive a crash."""
+    directory = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(directory)
     finally:

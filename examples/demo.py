@@ -1,5 +1,5 @@
-"""The main job on a virtual cluster: train on two nodes, take, train on, kill, destroy the nodes, restore on
-two others, and compare the losses bit by bit.
+"""The main job on a virtual cluster: train on two nodes, move one to a spare, take, train on, kill, destroy
+the nodes, restore on two others, and compare the losses bit by bit.
 
 Drives the command line as a user would. The nodes of a lab are network namespaces of one machine; what
 would be different on another machine besides the addresses is made different: the job's files in /dev/shm
@@ -203,9 +203,9 @@ def compare(reference: Losses, before: Losses, after: Losses) -> int:
 def show(demo: Demo, stack: ExitStack) -> None:
     begin = time.monotonic()
     reference_out, out = demo.folder / "undisturbed", demo.folder / "out"
-    print("\n-- four nodes, each with two NICs and an agent")
+    print("\n-- five nodes, each with two NICs and an agent")
     stack.callback(clean_up, demo)
-    demo.command("lab", "up", "--nodes", "4", "--nics", "2", "--lab", demo.lab)
+    demo.command("lab", "up", "--nodes", "5", "--nics", "2", "--lab", demo.lab)
     demo.command("repo", "init", show=False)
 
     print("\n-- the training, undisturbed: 2 nodes, 2 ranks, 4 loader workers, dropout, shared memory")
@@ -213,10 +213,12 @@ def show(demo: Demo, stack: ExitStack) -> None:
     demo.wait("its end", reference_out, lambda: demo.ended(reference_out))
     reference, _, reference_final = split(demo.lines(reference_out))
 
-    print("\n-- the same again: take it while it trains")
+    print("\n-- the same again: while it trains, empty a node and take a snapshot")
     demo.unfinished.touch()
     demo.train(JOB, out)
     demo.wait("step 20", out, lambda: demo.step(out) >= 20)
+    # A busy machine must not fail the demo.
+    print(demo.command("migrate", JOB, "--from", "n2", "--to", "n5", "--max-pause", "60s"), end="")
     taken = demo.command("take", JOB, "--json")
     facts = taken["node_facts"].values()
     seen, stored = (sum(f["stats"][key] for f in facts) / 2**20 for key in ("seen_bytes", "stored_bytes"))
@@ -231,7 +233,7 @@ def show(demo: Demo, stack: ExitStack) -> None:
     print("\n-- kill every process, destroy both nodes, take PIDs and shared memory away; restore on others")
     pids = demo.processes()
     files = shared_memory_files(pids)
-    demo.destroy("n1", "n2")
+    demo.destroy("n1", "n5")
     demo.unfinished.unlink()
     moved = stack.enter_context(moved_aside(files))
     strangers = stack.enter_context(occupied(pids))
@@ -239,7 +241,7 @@ def show(demo: Demo, stack: ExitStack) -> None:
         f"killed {len(pids)} processes; {strangers} of their PIDs are others' now; "
         f"moved {moved} files out of /dev/shm"
     )
-    dead = ["--assume-dead", "n1", "--assume-dead", "n2"]
+    dead = ["--assume-dead", "n1", "--assume-dead", "n5"]
     restoring = time.monotonic()
     restored = demo.command("restore", f"latest:{JOB}", "--nodes", "n3,n4", *dead, "--json")
     for tree in restored["trees"]:

@@ -29,8 +29,18 @@ from torch.utils.data.distributed import DistributedSampler
 def parameters_hash(model: nn.Module) -> str:
     digest = hashlib.sha256()
     for parameter in model.parameters():
-        digest.update(parameter.detach().numpy().tobytes())
+        own = parameter.to_local() if hasattr(parameter, "to_local") else parameter  # a shard, with --fsdp
+        digest.update(own.detach().numpy().tobytes())
     return digest.hexdigest()
+
+
+def sharded(model: nn.Sequential) -> nn.Module:
+    from torch.distributed.fsdp import fully_shard
+
+    for layer in model:
+        if isinstance(layer, nn.Linear):
+            fully_shard(layer)
+    return fully_shard(model)
 
 
 def main() -> None:
@@ -48,6 +58,7 @@ def main() -> None:
     parser.add_argument("--board", action="store_true", help="keep a number in named shared memory")
     parser.add_argument("--backend", default="gloo", help="or cwsnap, which survives dead links")
     parser.add_argument("--times", action="store_true", help="write the time of each step too")
+    parser.add_argument("--fsdp", action="store_true", help="shard the model with FSDP2 instead")
     args = parser.parse_args()
 
     torch.set_num_threads(1)
@@ -57,7 +68,7 @@ def main() -> None:
     rank = dist.get_rank()
     torch.manual_seed(1000 + rank)
     width = args.width
-    model = DistributedDataParallel(
+    model = (sharded if args.fsdp else DistributedDataParallel)(
         nn.Sequential(
             nn.Linear(width, width),
             nn.ReLU(),

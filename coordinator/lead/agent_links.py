@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import queue
 from collections.abc import Mapping
 from contextlib import suppress
@@ -12,7 +13,7 @@ import grpc
 
 from cw_snapshot.coordinator.lead.cluster import AgentClient
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.links import Arrived, BytesDone, Ended, Links
+from cw_snapshot.coordinator.protocol.links import Arrived, BytesDone, Ended, Facts, Links
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.protocol.wire.broker import answer
@@ -33,11 +34,21 @@ class NodeLinks(Links):
         self._broker = broker
         self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None]] = {m: asyncio.Queue() for m in clients}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._briefs: Mapping[str, Facts] = {}
         wait_for(self._start(clients, begins))
+
+    def brief(self, facts: Mapping[str, Facts]) -> None:
+        """Give these members facts along with the next phase."""
+        self._briefs = facts
 
     def tell(self, phase: Phase) -> None:
         """Send a phase to every node."""
-        self._send(wire.ToNode(command=wire.Command(epoch=self.epoch, phase=phase.value)))
+
+        def command(text: str) -> wire.ToNode:
+            return wire.ToNode(command=wire.Command(epoch=self.epoch, phase=phase.value, json=text))
+
+        briefs, self._briefs = self._briefs, {}
+        self._send(command(""), {member: command(json.dumps(facts)) for member, facts in briefs.items()})
 
     def finish(self, *, durable: bool) -> None:
         """End the operation normally on every node."""
@@ -47,12 +58,12 @@ class NodeLinks(Links):
         """Stop sending. A node that has not finished undoes its part."""
         self._send(None)
 
-    def _send(self, message: wire.ToNode | None) -> None:
-        event_loop().call_soon_threadsafe(self._put, message)
+    def _send(self, message: wire.ToNode | None, instead: Mapping[str, wire.ToNode] | None = None) -> None:
+        event_loop().call_soon_threadsafe(self._put, message, instead or {})
 
-    def _put(self, message: wire.ToNode | None) -> None:
-        for outbox in self._outboxes.values():
-            outbox.put_nowait(message)
+    def _put(self, message: wire.ToNode | None, instead: Mapping[str, wire.ToNode]) -> None:
+        for member, outbox in self._outboxes.items():
+            outbox.put_nowait(instead.get(member, message))
 
     async def _start(self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin]) -> None:
         for member, client in clients.items():

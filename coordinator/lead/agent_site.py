@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.lead.cluster import AgentClient, Cluster, NoCluster
 from cw_snapshot.coordinator.lead.cluster_findings import without_inner_connections
 from cw_snapshot.coordinator.lead.cluster_jobs import StillRuns, refuse_if_running
 from cw_snapshot.coordinator.lead.conduct import Conducted
+from cw_snapshot.coordinator.lead.move_verdict import located
 from cw_snapshot.coordinator.lead.placement import OldTree, choose_nodes, member_names, place
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
@@ -35,7 +36,9 @@ from cw_snapshot.coordinator.records.operations import new_name
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError, UsageError
+from cw_snapshot.storage.broker import LocalBroker
 from cw_snapshot.storage.commit import Commit
+from cw_snapshot.storage.index import ChunkIndex
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.repository import Repository
 
@@ -57,14 +60,14 @@ class AgentSite(Site):
         self._sums = (0, 0)
 
     @property
-    def _cluster(self) -> Cluster:
+    def cluster(self) -> Cluster:
         if self._loaded is None:
             if self.settings.cluster is None:
                 raise NoClusterError()
             self._loaded = Cluster.load(self.settings.cluster)
         return self._loaded
 
-    def _job(self, job: str) -> ClusterJob:
+    def job(self, job: str) -> ClusterJob:
         if (found := self.store.cluster.find(job)) is None:
             raise JobNotFoundError(job=job)
         return found
@@ -72,15 +75,16 @@ class AgentSite(Site):
     def _lock(self, job: str) -> AbstractContextManager[None]:
         return self.store.cluster.alone(job)
 
-    def _connect(self, job: str, nodes: Sequence[str]) -> None:
-        """Once in each session."""
+    def connect(self, job: str, nodes: Sequence[str]) -> Mapping[str, wire.NodeFacts]:
+        """Reach these nodes, once in each session."""
         if not self._clients:
-            self._clients = self._held.enter_context(self._cluster.connect(nodes))
+            self._clients = self._held.enter_context(self.cluster.connect(nodes))
             self._held.callback(setattr, self, "_clients", {})
             self._facts = answers_of(ask_all({n: partial(c.describe, job) for n, c in self._clients.items()}))
+        return self._facts
 
     @property
-    def _interfaces(self) -> dict[str, dict[str, list[str]]]:
+    def interfaces(self) -> dict[str, dict[str, list[str]]]:
         """Addresses of every node by interface, without those for management."""
         return {
             node: {i.name: list(i.addresses) for i in found.interfaces if not i.name.startswith("mgmt")}
@@ -96,8 +100,21 @@ class AgentSite(Site):
         *,
         gpu: bool,
     ) -> Links:
-        job, members = orders[0].job, member_names(nodes)
-        self._connect(job, nodes)
+        return self.link_members(member_names(nodes), nodes, orders, repository, broker, gpu=gpu)
+
+    def link_members(
+        self,
+        members: Sequence[str],
+        nodes: Sequence[str],
+        orders: Sequence[Order],
+        repository: Repository | None = None,
+        broker: ChunkBroker | None = None,
+        *,
+        gpu: bool = False,
+    ) -> NodeLinks:
+        """As :meth:`link`, with a name for each member."""
+        job, broker = orders[0].job, broker or LocalBroker(ChunkIndex(()))
+        self.connect(job, nodes)
         newest = max(facts.newest_epoch for facts in self._facts.values())
         common = wire.Begin(
             epoch=Epochs(self.settings.state_dir / "epochs.json").next(job, newest),
@@ -138,21 +155,22 @@ class AgentSite(Site):
             raise UsageError(
                 what=f"job {request.job} runs on nodes of a cluster; --collapse needs one that does not"
             )
+        self.nodes = located(self.store.cluster, self.job(request.job), self.cluster).nodes
         return {}
 
     def watch(self, request: TakeRequest) -> Callable[[], bool]:
-        return StillRuns(self._job(request.job), self._cluster)
+        return StillRuns(self.store.cluster, self.job(request.job), self.cluster)
 
     def expected_durable(self, request: TakeRequest) -> float | None:
         return last_durable(self.settings.state_dir, request.job)
 
     def findings(self, job: str, facts: Mapping[str, Facts]) -> dict[str, Facts]:
         found = {member: told["findings"] for member, told in facts.items()}
-        kept = without_inner_connections(found, self._job(job).former_addresses)
+        kept = without_inner_connections(found, self.job(job).former_addresses)
         return {member: {**told, "findings": kept[member]} for member, told in facts.items()}
 
     def summary(self, report: TakeReport) -> tuple[int, Facts]:
-        job = self._job(report.job)
+        job = self.job(report.job)
         return job.incarnation, {
             "take": {
                 "pause_seconds": report.pause_seconds,
@@ -161,7 +179,7 @@ class AgentSite(Site):
             },
             "processes": report.processes,
             "cluster_job": asdict(job),
-            "interfaces": self._interfaces,
+            "interfaces": self.interfaces,
             "records": [facts["record"] for facts in report.node_facts.values()],
             "job": None,
         }
@@ -181,7 +199,7 @@ class AgentSite(Site):
         return [
             f"the tree on {node} may still run, and continues without the others: {why}. "
             f"`cw-snapshot stop {job}` ends it"
-            for node, why in self._kill(job, self._job(job).incarnation, silent).items()
+            for node, why in self._kill(job, self.job(job).incarnation, silent).items()
         ]
 
     # -- restores -----------------------------------------------------------------------
@@ -191,7 +209,7 @@ class AgentSite(Site):
 
     @contextmanager
     def landing(self, request: RestoreRequest, commit: Commit, repository: Repository) -> Iterator[Landing]:
-        job, cluster, known = commit.job, self._cluster, self.store.cluster.find(commit.job)
+        job, cluster, known = commit.job, self.cluster, self.store.cluster.find(commit.job)
         where = self._may_run_on(commit, known)
         if self.op is None:
             refuse_if_running(job, where, cluster, request.assume_dead)
@@ -219,22 +237,23 @@ class AgentSite(Site):
     def _may_run_on(self, commit: Commit, known: ClusterJob | None) -> list[str]:
         """A job that another machine started is known by its snapshot alone."""
         nodes = list(known.may_run_on) if known else []
-        if known is None or known.incarnation <= commit.incarnation:
+        if (move := self.store.cluster.open_move(commit.job)) and not move.verdict:
+            nodes += move.nodes
+        if known is None or (known.incarnation <= commit.incarnation and not _has_moved(known, commit)):
             taken = (commit.summary.get("cluster_job") or {}).get("nodes", [])
             # A requeued job has another allocation, and maybe another cluster file.
-            nodes += [node for node in taken if node in self._cluster.nodes]
+            nodes += [node for node in taken if node in self.cluster.nodes]
         return nodes
 
     def _place(self, commit: Commit, repository: Repository) -> Landing:
         nodes = choose_nodes(len(commit.nodes), self.nodes)
-        self._connect(commit.job, nodes)
+        self.connect(commit.job, nodes)
         known = commit.summary.get("interfaces", {})
         taken = [(m.node, open_tree(repository, m.ref).metadata) for m in commit.nodes]
         old = [OldTree(node, known.get(node, {}), tree["sockets"]) for node, tree in taken]
-        former = (commit.summary.get("cluster_job") or {}).get("former_addresses", {})
-        return Landing(
-            nodes, 0, place(old, nodes, self._interfaces, former), any("gpu" in tree for _, tree in taken)
-        )
+        job = commit.summary.get("cluster_job") or {}
+        placement = place(old, nodes, self.interfaces, job.get("former_addresses", {})).after_moves(job)
+        return Landing(nodes, 0, placement, any("gpu" in tree for _, tree in taken))
 
     @contextmanager
     def _recorded(self, commit: Commit, landing: Landing, known: ClusterJob | None) -> Iterator[None]:
@@ -251,6 +270,7 @@ class AgentSite(Site):
             labels=labels_here(before.get("labels", {}), os.environ),
             restored_from=commit.snapshot,
             former_addresses=landing.placement.former,
+            redirects=landing.placement.redirects,
             ends=allocation_end(os.environ),
         )
         self.store.cluster.save(record)
@@ -272,3 +292,9 @@ class AgentSite(Site):
             raise failures.of_restore(
                 job, done, self._kill(job, landing.incarnation, running)
             ) from done.raised
+
+
+def _has_moved(known: ClusterJob, commit: Commit) -> bool:
+    """Whether the snapshot's incarnation has left some of its nodes since. Those may be switched off."""
+    taken = commit.summary.get("cluster_job") or {}
+    return known.started == taken.get("started") and known.nodes != taken.get("nodes")

@@ -28,6 +28,8 @@ SCHEMA = "cw-snapshot/cluster/1"
 _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s:/]+):\d{1,5}")
 CALL = timedelta(seconds=10)
 """Timeout for calls that an agent answers immediately."""
+_SETTLE = timedelta(seconds=3)
+"""A paused job may be waiting for the other nodes' answers."""
 
 
 class ClusterFileError(CwError):
@@ -159,6 +161,12 @@ class AgentClient:
             job=job, grace_seconds=grace.total_seconds(), tree=tree, incarnation=incarnation
         )
         facts: wire.JobFacts = self._call("End", request, CALL + 2 * grace)
+        return facts
+
+    def settle(self, operation: str, verdict: str | None) -> wire.SettleFacts:
+        """:param verdict: to be written unless the node has one."""
+        request = wire.SettleRequest(operation=operation, verdict=verdict)
+        facts: wire.SettleFacts = self._call("Settle", request, _SETTLE)
         return facts
 
     def _call(self, name: str, request: Any, limit: timedelta) -> Any:

@@ -10,6 +10,7 @@ from functools import partial
 
 from cw_snapshot.coordinator.allocation import allocation_end, labels_here
 from cw_snapshot.coordinator.lead.cluster import CALL, Cluster, NodeUnreachableError, answers_of, ask_all
+from cw_snapshot.coordinator.lead.move_verdict import MoveUndecidedError, located
 from cw_snapshot.coordinator.node.job_secrets import with_net_key, without_store_keys
 from cw_snapshot.coordinator.node.start import StartRequest, is_torchrun, job_environment
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -82,7 +83,7 @@ def refuse_if_running(
     :raises ClusterJobRunsError, NodesMayRunJobError, JobIsRestoredError: it runs, may run, or will.
     """
     needed = [node for node in dict.fromkeys(nodes) if node not in assume_dead]
-    answers = _ask_everybody(job, cluster, needed)
+    answers = ask_everybody(job, cluster, needed)
     if running := [node for node, answer in answers.items() if _running_trees(answer)]:
         raise ClusterJobRunsError(job=job, nodes=", ".join(running))
     _refuse_if_restored(job, answers, operation)
@@ -105,9 +106,7 @@ def _refuse_if_restored(
             raise JobIsRestoredError(job=job, operation=min(others))
 
 
-def _ask_everybody(
-    job: str, cluster: Cluster, needed: Collection[str]
-) -> dict[str, wire.NodeFacts | CwError]:
+def ask_everybody(job: str, cluster: Cluster, needed: Collection[str]) -> dict[str, wire.NodeFacts | CwError]:
     """Ask every node about a job. Optional nodes get a shorter timeout."""
     with cluster.connect(list(cluster.nodes)) as clients:
         return ask_all(
@@ -134,13 +133,28 @@ def trees_of(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | CwE
     return answers
 
 
-def may_run(job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> bool:
+def follow(
+    jobs: ClusterJobs, job: ClusterJob, cluster: Cluster
+) -> tuple[ClusterJob, dict[int, wire.JobFacts | CwError]]:
+    """As :func:`trees_of`, wherever this incarnation has moved, even while we ask; with its record."""
+    try:
+        now = located(jobs, job, cluster)
+        while True:
+            job = now if now.incarnation == job.incarnation else job
+            trees, before, now = trees_of(job, cluster), now, located(jobs, job, cluster)
+            if now.nodes == before.nodes:
+                return job, trees
+    except MoveUndecidedError as error:
+        return job, dict.fromkeys(range(len(job.nodes)), error)
+
+
+def may_run(jobs: ClusterJobs, job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> bool:
     """Whether every tree of a job runs, as far as its nodes answer.
 
     :param tell: receives the reason when one does not.
     """
     try:
-        trees = trees_of(job, cluster)
+        _, trees = follow(jobs, job, cluster)
     except CwError as error:
         tell(f"job {job.id}: {error.message}")
         return True
@@ -156,6 +170,7 @@ def may_run(job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> b
 class StillRuns:
     """Checks whether the whole job is running. Cheap to call often: it rarely queries the nodes."""
 
+    jobs: ClusterJobs
     job: ClusterJob
     cluster: Cluster
     _asked: float = 0.0
@@ -163,7 +178,7 @@ class StillRuns:
 
     def __call__(self) -> bool:
         if time.monotonic() - self._asked > _ASK.total_seconds():
-            self._ran = may_run(self.job, self.cluster, lambda _: None)
+            self._ran = may_run(self.jobs, self.job, self.cluster, lambda _: None)
             self._asked = time.monotonic()
         return self._ran
 
@@ -181,7 +196,7 @@ def end(
     :raises JobIsRestoredError: it would run again in a moment.
     """
     trees = [(tree, node) for tree, node in enumerate(nodes) if node not in assume_dead]
-    answers = _ask_everybody(job, cluster, ())
+    answers = ask_everybody(job, cluster, ())
     _refuse_if_restored(job, answers)
     for node, answer in answers.items():
         trees += [(tree, node) for tree in _running_trees(answer) if (tree, node) not in trees]

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.lead.cluster import Cluster
-from cw_snapshot.coordinator.lead.cluster_jobs import trees_of
+from cw_snapshot.coordinator.lead.cluster_jobs import follow
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
 from cw_snapshot.errors import CwError, ExitCode
@@ -67,10 +67,11 @@ def wait(
     :param tell: receives one notice for each unreachable node.
     """
     silent: set[str] = set()
+    jobs = ClusterJobs(state_dir)
     while True:
-        job = ClusterJobs(state_dir).find(job.id) or job
+        job, trees = follow(jobs, jobs.find(job.id) or job, cluster)
         facts: dict[int, wire.JobFacts] = {}
-        for tree, answer in trees_of(job, cluster).items():
+        for tree, answer in trees.items():
             if not isinstance(answer, CwError):
                 facts[tree] = answer
                 silent.discard(job.nodes[tree])

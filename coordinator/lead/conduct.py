@@ -11,7 +11,7 @@ from datetime import timedelta
 from itertools import pairwise
 from typing import Any
 
-from cw_snapshot.coordinator.protocol.barrier import Barrier, Outcome, Phase
+from cw_snapshot.coordinator.protocol.barrier import ENDINGS, Barrier, Outcome, Phase
 from cw_snapshot.coordinator.protocol.links import Answer, Arrived, BytesDone, Ended, Facts, Links
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals
 from cw_snapshot.errors import CwError
@@ -114,7 +114,7 @@ class Conductor:
         begun = time.monotonic()
         phase: Phase | None = self._barrier.begin()
         while phase is not None:
-            if phase is Phase.ABORT:
+            if phase in ENDINGS:
                 self._links.tell(phase)
                 break
             before(phase)

@@ -7,7 +7,10 @@ from collections.abc import Mapping
 from cw_snapshot.coordinator.lead.conduct import Conducted
 from cw_snapshot.coordinator.node.take_errors import SnapshotLostError, TakeAbortedError
 from cw_snapshot.coordinator.protocol.barrier import Outcome, Phase
+from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError, ExitCode
+
+_CONSEQUENCES = ("page-link", "move-called-off", "node-gave-up")
 
 
 class RestoreAbortedError(CwError):
@@ -25,6 +28,15 @@ class RestoreUnsureError(CwError):
 
     Fix: bring these nodes back, then `cw-snapshot stop {job}`; or restore with --assume-dead NODE, if you
     know that they are dead.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+class MoveAbortedError(CwError):
+    """The move was aborted, and the job keeps running where it was. Cause: {cause}
+
+    Fix: {fix}
     """
 
     exit_code = ExitCode.ABORTED
@@ -89,3 +101,21 @@ def of_restore(job: str, done: Conducted, left: Mapping[str, str]) -> CwError:
         return RestoreUnsureError(job=job, nodes=", ".join(left), cause=cause, evidence=evidence)
     fix = worst.fix if worst is not None and worst.fix else "restore again."
     return RestoreAbortedError(cause=cause, fix=fix, evidence=evidence)
+
+
+def of_move(done: Conducted) -> Exception:
+    """The error for a move that is off: harm or a refusal unchanged, anything else as its cause."""
+    if (harm := _harm(done)) is not None:
+        return harm
+    if done.raised is not None and not isinstance(done.raised, InterruptedBySignalError):
+        return done.raised
+    # One member's failure breaks its partner's link, and that may be reported first.
+    errors = sorted(done.errors.values(), key=lambda error: error.code in _CONSEQUENCES)
+    first = errors[0] if errors and errors[0].code != "move-called-off" and not done.raised else None
+    refused = (ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)
+    if first and first.exit_code in refused and done.barrier.phase in (Phase.PLAN, Phase.AHEAD, Phase.OPEN):
+        return first
+    evidence = list(dict.fromkeys(line for error in errors for line in error.evidence))
+    evidence += [f"{node}: has not confirmed that it finished its part" for node in sorted(done.silent)]
+    cause = first.message if first else done.barrier.why[0]
+    return MoveAbortedError(cause=cause, fix=(first and first.fix) or "migrate again.", evidence=evidence)

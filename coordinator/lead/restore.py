@@ -101,7 +101,7 @@ def _orders(
             request.redirect_to,
             trust,
             plan_only,
-            Readdressing(new.trees[tree].own, new.peers, new.endpoints, new.former) if new else None,
+            Readdressing(new.trees[tree].own, new.peers, new.endpoints, new.leads) if new else None,
         )
         for tree, node in enumerate(commit.nodes)
     ]

@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import socket
-import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -22,10 +21,13 @@ import grpc
 from cw_snapshot.coordinator.node import interfaces, links
 from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
 from cw_snapshot.coordinator.node.logs import read_log
+from cw_snapshot.coordinator.node.move_watch import MoveWatch
+from cw_snapshot.coordinator.node.spawning import Workers
 from cw_snapshot.coordinator.node.start import Place, StartRequest, start_tree
 from cw_snapshot.coordinator.node.wire_checks import check_begin, check_folder
 from cw_snapshot.coordinator.protocol.epochs import Epochs
 from cw_snapshot.coordinator.protocol.tls import COORDINATOR, Identity
+from cw_snapshot.coordinator.protocol.verdicts import Verdict
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.frames import Frames
@@ -46,6 +48,9 @@ from cw_snapshot.snapshot.network import old_addresses
 _THREADS = 32
 """Maximum concurrent calls. An operation occupies one until it ends."""
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
+_S3 = ("cw_snapshot.storage.s3_open",)
+_WARM_AFTER = timedelta(seconds=5)
+"""Not at once: a lab starts many agents together, and may never use some."""
 _STATES = {
     JobState.RUNNING: wire.JobFacts.RUNNING,
     JobState.ENDED: wire.JobFacts.ENDED,
@@ -109,8 +114,11 @@ class Agent:
         self._node = node
         self._settings = settings
         self._epochs = Epochs(settings.state_dir / "epochs.json")
+        environment = {**os.environ, "CW_SNAPSHOT_STATE_DIR": str(settings.state_dir)}
+        self.workers = Workers([sys.executable, *_WORKER], node, environment)
         self._under_way: list[wire.Begin] = []
         """The Begin messages of running operations."""
+        self.moves = MoveWatch(settings.state_dir)
 
     def describe(self, request: wire.DescribeRequest) -> wire.NodeFacts:
         return wire.NodeFacts(
@@ -125,6 +133,7 @@ class Agent:
             newest_epoch=self._epochs.newest_of_trees(request.job),
             running_trees=self._running_trees(request.job),
             restores=self._restores(request.job),
+            running_jobs=self._running_jobs(),
         )
 
     def start(self, request: wire.StartRequest) -> wire.JobFacts:
@@ -170,6 +179,10 @@ class Agent:
         self.forget_old_addresses()
         return facts
 
+    def settle(self, request: wire.SettleRequest) -> wire.SettleFacts:
+        verdict = self.moves.settle(request.operation, Verdict(request.verdict) if request.verdict else None)
+        return wire.SettleFacts(verdict=verdict, parked=self.moves.parked(request.operation))
+
     def forget_old_addresses(self) -> None:
         """Delete the tables of restored jobs that have ended here: they redirect the whole node's traffic."""
         for job in old_addresses.jobs_with_tables():
@@ -180,6 +193,10 @@ class Agent:
     def _running_trees(self, job: str) -> list[int]:
         stores = tree_stores(self._settings.state_dir)
         return [tree for tree, store in stores.items() if self._runs(store, job)]
+
+    def _running_jobs(self) -> list[str]:
+        stores = [JobStore(self._settings.state_dir), *tree_stores(self._settings.state_dir).values()]
+        return sorted({job for store in stores for job in store.names() if self._runs(store, job)})
 
     def _restores(self, job: str) -> set[str]:
         return {
@@ -228,12 +245,7 @@ class Agent:
         ours, theirs = socket.socketpair()
         frames = Frames(ours)
         with theirs:
-            worker = subprocess.Popen(
-                [sys.executable, *_WORKER, str(theirs.fileno()), self._node],
-                pass_fds=[theirs.fileno()],
-                env={**os.environ, "CW_SNAPSHOT_STATE_DIR": str(self._settings.state_dir)},
-                stdin=subprocess.DEVNULL,
-            )
+            worker = self.workers.start(theirs, _S3 if begin.repository.startswith("s3://") else ())
         frames.send(first)
         threading.Thread(target=_forward, args=(messages, frames), daemon=True).start()
         try:
@@ -249,6 +261,7 @@ class Agent:
             worker.wait()
             frames.close()
             self._under_way.remove(begin)
+            self.moves.wake()
 
 
 def _how(status: int) -> str:
@@ -314,6 +327,8 @@ def serve(agent: Agent, address: str, identity: Identity, ready: Callable[[], No
         server.add_secure_port(address, identity.server())
     except RuntimeError as error:
         raise PortTakenError(address=address) from error
+    agent.moves.start(address)
     server.start()
+    agent.workers.warm(_WARM_AFTER)
     ready()
     return server

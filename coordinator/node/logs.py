@@ -54,6 +54,8 @@ def read_log(store: JobStore, job: str, offset: int, tail: int | None) -> LogBlo
     try:
         with path.open("rb") as file:
             begin = offset if tail is None else tail_offset(file, tail)
+            if begin > file.seek(0, os.SEEK_END):  # truncated, or begun again on another node
+                begin = 0
             file.seek(begin)
             data = file.read(BLOCK)
     except FileNotFoundError as error:

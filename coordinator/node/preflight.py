@@ -2,11 +2,24 @@
 
 from __future__ import annotations
 
-from cw_snapshot.snapshot.findings import Finding, refusals
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import Finding, refusals, together
 
-_NEVER_FORCED = {"own-tree", "not-a-job", "container", "namespace-init"}
+_NEVER_FORCED = {"own-tree", "not-a-job", "container", "namespace-init", "no-such-address"}
 """Refusals of preflight: such a take would stop this command itself or the machine, run a container's
 programs as root, or make a snapshot that can't be restored."""
+
+
+class MoveRefusedError(CwError):
+    """The job can't be moved; it keeps running where it is.
+
+    Fix: see each finding. What can't move alive may still be stopped with `take --stop` and restored.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+    def __init__(self, findings: list[Finding]) -> None:
+        super().__init__(evidence=[str(finding) for finding in together(findings)])
 
 
 def refusals_that_stand(findings: list[Finding], *, force: bool) -> list[Finding]:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from cw_snapshot.coordinator.node.work import Work, Workplace
-from cw_snapshot.coordinator.protocol.orders import Order, RestoreOrder
+from cw_snapshot.coordinator.protocol.orders import MoveOrder, Order, RestoreOrder, Role
 
 
 def work_for(order: Order, place: Workplace) -> Work:
     """Imports only that work: a restore should not wait for the take's modules to load."""
+    if isinstance(order, MoveOrder):
+        return _move_work(order, place)
     if isinstance(order, RestoreOrder):
         from cw_snapshot.coordinator.node.restore import RestoreWork
 
@@ -16,3 +18,17 @@ def work_for(order: Order, place: Workplace) -> Work:
     from cw_snapshot.coordinator.node.take import TakeWork
 
     return (GpuTakeWork if order.gpu else TakeWork)(order, place)
+
+
+def _move_work(order: MoveOrder, place: Workplace) -> Work:
+    if order.role is Role.SOURCE:
+        from cw_snapshot.coordinator.node.move_source import SourceWork
+
+        return SourceWork(order, place)
+    if order.role is Role.DESTINATION:
+        from cw_snapshot.coordinator.node.move_destination import DestinationWork
+
+        return DestinationWork(order, place)
+    from cw_snapshot.coordinator.node.move_work import StayingWork
+
+    return StayingWork(order, place)

@@ -65,3 +65,13 @@ class Work(ABC):
     @abstractmethod
     def undo(self, error: BaseException | None = None) -> None:
         """Resume a taken tree, or kill a half-restored one. Raises if the job was harmed."""
+
+    def hear(self, facts: Facts) -> None:  # noqa: B027
+        """Take note of what other members have reported, before the phase that needs it."""
+
+    def interrupt(self, why: str) -> None:  # noqa: B027
+        """From another thread: no further phase will come, so stop waiting for other nodes."""
+
+    def settle(self) -> None:
+        """In a move, after YIELD: wait for the verdict and obey it."""
+        raise NotImplementedError

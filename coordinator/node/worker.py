@@ -24,14 +24,12 @@ from functools import partial
 from typing import Any
 
 from cw_snapshot.coordinator.limits import forbid_core_dumps, raise_descriptor_limit, refuse_low_limits
+from cw_snapshot.coordinator.node import spawning
 from cw_snapshot.coordinator.node.roles import work_for
 from cw_snapshot.coordinator.node.wire_checks import check_begin
 from cw_snapshot.coordinator.node.work import Work, Workplace
 from cw_snapshot.coordinator.protocol.barrier import (
-    GPU_TAKE,
-    PLAN_ONLY,
-    RESTORE,
-    TAKE,
+    ENDINGS,
     Command,
     Member,
     Phase,
@@ -44,16 +42,22 @@ from cw_snapshot.coordinator.protocol.wire.broker import WireBroker
 from cw_snapshot.coordinator.protocol.wire.frames import Frames
 from cw_snapshot.coordinator.protocol.wire.orders import from_wire
 from cw_snapshot.coordinator.records.jobs import tree_store
+from cw_snapshot.coordinator.records.ledger import PROMISE
 from cw_snapshot.coordinator.records.operations import Operation, operation
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.coordinator.signals import ignore_signals
-from cw_snapshot.coordinator.state import exclusive
+from cw_snapshot.coordinator.state import BusyError, exclusive
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.compression import Compression
 from cw_snapshot.storage.keys import MasterKey
 from cw_snapshot.storage.repository import Repository
 
 _UNREACHABLE = "the coordinator can't be reached any more"
+_WORKS = tuple(
+    f"cw_snapshot.coordinator.node.{name}"
+    for name in ("restore", "gpu_take", "move_source", "move_destination")
+)
+"""What `work_for` imports on demand, and the spawner ahead."""
 
 Incoming = Command | wire.Finish | None
 """None: the agent is gone."""
@@ -91,7 +95,7 @@ class Worker:
         except OSError:
             return  # the reader of this socket learns it too
 
-    def listen(self) -> None:
+    def listen(self, work: Work) -> None:
         """Dispatch incoming messages. Runs in its own thread, because claims are answered during a phase."""
         while (message := self._frames.receive(wire.ToNode())) is not None:
             kind = message.WhichOneof("body")
@@ -102,21 +106,25 @@ class Worker:
                     phase = Phase(message.command.phase)
                 except ValueError:
                     phase = Phase.ABORT
-                if phase is Phase.ABORT and message.command.epoch == self._member.epoch:
-                    self._give_up("the coordinator gave up")
+                if message.command.epoch == self._member.epoch:
+                    if phase in ENDINGS:
+                        self._give_up(work, "the coordinator gave up")
+                    elif message.command.json:
+                        work.hear(json.loads(message.command.json))
                 self._inbox.put(Command(message.command.epoch, phase))
             elif kind == "finish":
                 self._inbox.put(message.finish)
-        self._give_up(_UNREACHABLE)
+        self._give_up(work, _UNREACHABLE)
         self._inbox.put(None)
 
-    def _give_up(self, why: str) -> None:
+    def _give_up(self, work: Work, why: str) -> None:
         self._no_more = self._no_more or why
         self.broker.gone()
+        work.interrupt(why)
 
     def run(self, work: Work) -> None:
         """Until the operation is over."""
-        threading.Thread(target=self.listen, name="agent", daemon=True).start()
+        threading.Thread(target=self.listen, args=(work,), name="agent", daemon=True).start()
         while True:
             try:
                 message = self._inbox.get(timeout=self._left(work))
@@ -154,9 +162,12 @@ class Worker:
             reaction = pending.pop(0)
             if isinstance(reaction, Vote):
                 self._vote(reaction, told)
-            elif reaction is not None and reaction.phase is Phase.ABORT:
+            elif reaction is not None and reaction.phase in ENDINGS:
                 try:
-                    work.undo(self._error)
+                    if reaction.phase is Phase.SETTLE:
+                        work.settle()
+                    else:
+                        work.undo(self._error)
                 except Exception as worse:
                     self._error = worse
                     if not pending:  # no later vote would report it
@@ -225,11 +236,18 @@ def alone_on(begin: wire.Begin, settings: Settings) -> AbstractContextManager[No
     """
     if service.is_plan(begin):
         return nullcontext()
-    return exclusive(tree_store(settings.state_dir, begin.tree).lock_path(begin.job), begin.job)
+    lock = tree_store(settings.state_dir, begin.tree).lock_path(begin.job)
+    if lock.with_name(PROMISE).exists():
+        waits = f"its tree here waits for the verdict of a move: `cw-snapshot migrate {begin.job} --settle`"
+        raise BusyError(job=begin.job, evidence=[waits])
+    return exclusive(lock, begin.job)
 
 
 def main(arguments: Sequence[str]) -> int:
     """Entry point. Exits with 0 even if the operation failed, because the vote carries the error."""
+    if arguments[0] == spawning.SPAWNER:
+        ignore_signals()
+        return spawning.serve(arguments, main, _WORKS)
     frames = Frames(socket.socket(fileno=int(arguments[0])))
     raise_descriptor_limit()
     ignore_signals()  # it exits cleanly when its agent does
@@ -237,12 +255,8 @@ def main(arguments: Sequence[str]) -> int:
     if first is None or first.WhichOneof("body") != "begin":
         return 2
     begin = first.begin
-    kind = begin.WhichOneof("kind")
-    phases: tuple[Phase, ...] = {"take": TAKE, "restore": RESTORE}[kind]
-    if service.is_plan(begin):
-        kind, phases = "plan", PLAN_ONLY
-    elif begin.take.gpu:
-        phases = GPU_TAKE
+    kind = "plan" if service.is_plan(begin) else begin.WhichOneof("kind").replace("move", "migrate")
+    phases = from_wire(begin).phases
     worker = Worker(frames, Member(begin.epoch, arguments[1], phases))
     try:
         check_begin(begin)

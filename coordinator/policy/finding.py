@@ -47,7 +47,7 @@ def _of_nodes(settings: Settings, now: Now, tell: Tell) -> Iterator[Job]:
 
     cluster = Cluster.load(settings.cluster)
     for job in known:
-        if may_run(job, cluster, tell):
+        if may_run(jobs, job, cluster, tell):
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())
             # Whole seconds keep the value stable.
             yield Job(

@@ -6,6 +6,7 @@ may be lost, late, duplicated or reordered, and every party may die.
 
     take      OPEN   STOP      SKELETON  SHADOW  | GO  PAGES
     restore   PLAN   FETCH     SKELETON  PAGES   | GO  COMPLETE
+    move      PLAN   AHEAD  OPEN  STOP  SKELETON  REBUILD  YIELD  | WENT  SWITCH  GO  COMPLETE
 
 A take of a job that may use GPUs begins with PLAN LOCK HOLD: no GPU is released before all are locked, and
 nothing is stopped before the memory of all is in host memory. After GO comes RELEASE: no rank resumes before
@@ -24,6 +25,12 @@ Invariants, which `tests/coordinator/protocol/test_barrier.py` tries to break:
    ended all others. Those that got it stay; when COMPLETE does not reach all, the coordinator ends
    them one by one, which is outside of this machine.
 5. Nothing of an older epoch changes anything.
+
+A move replaces 2 and 4 with its own invariant (`test_move_barrier.py`): **a moved tree lives exactly once.**
+By its yes to YIELD a member gives up the right to act alone. One destination, the decider, keeps a verdict
+that is written once: `went` in the phase WENT, or `ended` as soon as anybody asks before that. A member that
+has yielded obeys only that verdict. It learns it from SWITCH, which follows the decider's yes; from ABORT,
+which is never sent once WENT may have been; or, in every other case, by SETTLE: asking until it is answered.
 """
 
 from __future__ import annotations
@@ -48,6 +55,13 @@ class Phase(StrEnum):
     LOCK = "lock"
     HOLD = "hold"
     RELEASE = "release"
+    AHEAD = "ahead"
+    REBUILD = "rebuild"
+    YIELD = "yield"
+    WENT = "went"
+    SWITCH = "switch"
+    SETTLE = "settle"
+    """Not a step: the end of a move whose verdict may have fallen."""
     ABORT = "abort"
     """Not a step: the end, at any time."""
 
@@ -55,6 +69,12 @@ class Phase(StrEnum):
 TAKE = (Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.SHADOW, Phase.GO, Phase.PAGES)
 GPU_TAKE = (Phase.PLAN, Phase.LOCK, Phase.HOLD, *TAKE[:-1], Phase.RELEASE, Phase.PAGES)
 RESTORE = (Phase.PLAN, Phase.FETCH, Phase.SKELETON, Phase.PAGES, Phase.GO, Phase.COMPLETE)
+MOVE_PLAN = (Phase.PLAN, Phase.AHEAD)
+MOVE = (
+    *(*MOVE_PLAN, Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.REBUILD, Phase.YIELD),
+    *(Phase.WENT, Phase.SWITCH, Phase.GO, Phase.COMPLETE),
+)
+ENDINGS = (Phase.ABORT, Phase.SETTLE)
 PLAN_ONLY = (Phase.PLAN,)
 """What a take would find, or a restore do; nothing is changed."""
 
@@ -68,6 +88,8 @@ class Outcome(StrEnum):
     """Ended before GO was sent."""
     LOST = "lost"
     """After that: a take's job runs and its snapshot is lost; a restore's trees are ended."""
+    IN_DOUBT = "in-doubt"
+    """A move ended in or after WENT: its decider knows how."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +165,9 @@ class Barrier:
         if self.outcome:
             return None
         self.why.append(why)
+        if Phase.WENT in self._phases[: self._at + 1]:
+            self.outcome = Outcome.IN_DOUBT
+            return Phase.SETTLE
         gone = Phase.GO in self._phases[: self._at + 1]
         self.outcome = Outcome.LOST if gone else Outcome.ABORTED
         return Phase.ABORT
@@ -150,7 +175,8 @@ class Barrier:
 
 @dataclass(frozen=True, slots=True)
 class Do:
-    """Tells the node to run a phase, then call :meth:`Member.done`. ABORT means undo everything."""
+    """Tells the node to run a phase, then call :meth:`Member.done`. ABORT means undo everything, SETTLE
+    means learn the verdict and obey it."""
 
     phase: Phase
 
@@ -174,6 +200,7 @@ class Member:
         """Why it ended before all was done; empty when it did not."""
         self._next = 0
         self._busy = False
+        self._ending = Do(Phase.ABORT)
 
     @property
     def done_phases(self) -> tuple[Phase, ...]:
@@ -185,8 +212,8 @@ class Member:
         dropped: the coordinator never sends one before the last was answered."""
         if command.epoch != self.epoch:
             return Vote(command.epoch, self.node, command.phase, False, f"the epoch here is {self.epoch}")
-        if command.phase is Phase.ABORT:
-            return self._end("the coordinator gave up")
+        if command.phase in ENDINGS:
+            return self._end("the coordinator gave up", aborted=command.phase is Phase.ABORT)
         if self.over and self.why:
             return Vote(self.epoch, self.node, command.phase, False, self.why)
         if command.phase in self.done_phases:
@@ -203,7 +230,7 @@ class Member:
         """
         self._busy = False
         if self.over:  # aborted during the phase, so undo it now
-            return (Do(Phase.ABORT), Vote(self.epoch, self.node, phase, False, self.why))
+            return (self._ending, Vote(self.epoch, self.node, phase, False, self.why))
         if why_not:
             reaction = self._end(why_not)
             vote = Vote(self.epoch, self.node, phase, False, why_not)
@@ -216,8 +243,10 @@ class Member:
         """The deadline of this node has passed, or the coordinator can't be reached any more."""
         return self._end(why)
 
-    def _end(self, why: str) -> Do | None:
+    def _end(self, why: str, *, aborted: bool = False) -> Do | None:
         if self.over:
             return None
         self.over, self.why = True, why
-        return None if self._busy else Do(Phase.ABORT)
+        if Phase.YIELD in self.done_phases and not aborted:
+            self._ending = Do(Phase.SETTLE)
+        return None if self._busy else self._ending

@@ -30,6 +30,12 @@ GPU = 1800 * _SECOND
 (snapshot/phases.py); this one is for what hangs."""
 HOLD = 300 * _SECOND
 """A rebuilt tree waits for the others, before its pages and after them; then its node ends it."""
+DIAL = 10 * _SECOND
+"""For a destination to reach its source."""
+VERDICT_TRY = 0.2 * _SECOND
+"""A node that waits for the verdict of a move asks this often."""
+DISCARD = 120 * _SECOND
+"""For a source's memory to be freed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,3 +123,11 @@ def restore_phases(*, gpu: bool = False) -> dict[Phase, timedelta]:
         Phase.GO: 2 * GO + NETWORK + (GPU if gpu else timedelta()),
         Phase.COMPLETE: GO + NETWORK + (UNLOCK if gpu else timedelta()),
     }
+
+
+def move_phases(max_pause: timedelta) -> dict[Phase, timedelta]:
+    """How long the coordinator waits for the votes of each phase of a move. In the pause, the nodes' own
+    deadlines come first."""
+    paused = (Phase.STOP, Phase.SKELETON, Phase.REBUILD, Phase.YIELD, Phase.WENT, Phase.SWITCH, Phase.GO)
+    running = {Phase.PLAN: PLAN, Phase.AHEAD: PAGES, Phase.OPEN: PLAN, Phase.COMPLETE: DISCARD}
+    return running | dict.fromkeys(paused, max_pause + NETWORK)

@@ -6,15 +6,25 @@ Each member gets its own order, which is its role. All orders of an operation ha
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cw_snapshot.coordinator.protocol.barrier import GPU_TAKE, PLAN_ONLY, RESTORE, TAKE, Phase
+from cw_snapshot.coordinator.protocol.barrier import (
+    GPU_TAKE,
+    MOVE,
+    MOVE_PLAN,
+    PLAN_ONLY,
+    RESTORE,
+    TAKE,
+    Phase,
+)
 from cw_snapshot.snapshot.files.rules import FilePolicy
 from cw_snapshot.storage.manifest import ManifestRef
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.verdicts import Decider
     from cw_snapshot.snapshot.memory.journal import Fault
 
 
@@ -72,4 +82,34 @@ class RestoreOrder:
         return PLAN_ONLY if self.plan_only else RESTORE
 
 
-Order = TakeOrder | RestoreOrder
+class Role(StrEnum):
+    """What a member does in a move. A moving tree has two members."""
+
+    SOURCE = "source"
+    DESTINATION = "destination"
+    STAYING = "staying"
+
+
+@dataclass(frozen=True, slots=True)
+class MoveOrder:
+    """Play a role for one tree in a move; `BeginMove` in wire/agent.proto explains the fields."""
+
+    job: str
+    tree: int
+    role: Role
+    decider: Decider = field(repr=False)
+    plan_only: bool = False
+    decides: bool = False
+    link_host: str = ""
+    link_key: bytes = field(default=b"", repr=False)
+    trust: bool = False
+    addresses: Readdressing | None = None
+    operation: str = ""
+    """Filled in on the way to the node."""
+
+    @property
+    def phases(self) -> tuple[Phase, ...]:
+        return MOVE_PLAN if self.plan_only else MOVE
+
+
+Order = TakeOrder | RestoreOrder | MoveOrder

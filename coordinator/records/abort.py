@@ -78,6 +78,7 @@ class OperationDiedError(CwError):
 _STATE = {
     "take": "Guards and agents resume its job. There is no snapshot, unless `list` shows it.",
     "restore": "Guards and agents kill what it started, unless the whole job had resumed: check `ps`.",
+    "migrate": "Its job resumes on the old nodes or on the new ones: `ps` shows which.",
 }
 
 

@@ -44,6 +44,25 @@ class ClusterJob:
         return [] if self.stopped else self.nodes
 
 
+@dataclass(frozen=True, slots=True)
+class OpenMove:
+    """A move from just before YIELD until every node has carried out its verdict."""
+
+    operation: str
+    job: str
+    decider: str
+    nodes: list[str]
+    """All that take part."""
+    after: dict[str, Any]
+    """The job's record if the verdict is `went`."""
+    verdict: str = ""
+    """Set once the job's record agrees with it."""
+
+    @property
+    def job_after(self) -> ClusterJob:
+        return ClusterJob(**self.after)
+
+
 class ClusterJobs:
     """Their records in the state directory of the coordinator."""
 
@@ -75,6 +94,30 @@ class ClusterJobs:
         """Record that this incarnation has ended everywhere."""
         if self.find(job.id) == job:  # nobody has begun another meanwhile
             self.save(replace(job, stopped=True))
+
+    def _move_path(self, job: str) -> Path:
+        return self._folder / f"{check_identity('job id', job)}.move"
+
+    def begin_move(self, move: OpenMove) -> None:
+        write_json(self._move_path(move.job), asdict(move))
+
+    def open_move(self, job: str) -> OpenMove | None:
+        """The open move of the job's present incarnation, unless that was stopped."""
+        move = read_record(self._move_path(job), OpenMove)
+        now = self.find(job) if move else None
+        return (
+            move
+            if move and now and not now.stopped and now.incarnation == move.after["incarnation"]
+            else None
+        )
+
+    def note_verdict(self, move: OpenMove, verdict: str) -> None:
+        if verdict == "went" and self.open_move(move.job):
+            self.save(move.job_after)
+        self.begin_move(replace(move, verdict=verdict))
+
+    def close_move(self, job: str) -> None:
+        self._move_path(job).unlink(missing_ok=True)
 
     def names(self) -> list[str]:
         """The names of all jobs ever started from here on nodes of a cluster."""

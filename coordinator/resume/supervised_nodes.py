@@ -70,7 +70,7 @@ class OnNodes(Supervised):
         return {"incarnation": job.incarnation, "command": job.command, "nodes": job.nodes}
 
     def runs(self) -> bool:
-        self._runs = self._runs or cluster_jobs.StillRuns(self._job, self.cluster)
+        self._runs = self._runs or cluster_jobs.StillRuns(self._store.cluster, self._job, self.cluster)
         return self._runs()
 
     def end(self) -> None:

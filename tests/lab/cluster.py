@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.lab import namespaces
 from cw_snapshot.lab.labs import Lab
+from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import Engine, eventually, losses
 
 _ROOT = Path(__file__).parents[2]
@@ -72,6 +74,23 @@ class Cluster:
     def take(self, *options: str) -> Any:
         return self.engine.ok("take", "train", "--json", *options).json
 
+    def migrate(self, source: str, destination: str) -> Any:
+        words = ("--from", source, "--to", destination, "--max-pause", "60s", "--json")
+        return self.engine.ok("migrate", "train", *words).json
+
+    def on(self, node: str) -> list[str]:
+        """What is on a node besides its agent and spawner: processes, tables and the job's sockets."""
+        member = self.lab.node(node)
+        here, inside = namespaces.processes([member.namespace]), namespaces.entering(member.namespace)
+        found = [f"{comm} {pid}" for pid, comm in self.jobs().items() if pid in here]
+        found += namespaces.run([*inside, "nft", "list", "tables"]).splitlines()
+        return found + namespaces.run([*inside, "ss", "-Htan", "sport = 29400 or dport = 29400"]).splitlines()
+
+    def assert_empty(self, *nodes: str) -> None:
+        with suppress(AssertionError):
+            eventually("they are empty", lambda: not any(map(self.on, nodes)), 40)
+        assert {node: self.on(node) for node in nodes} == {node: [] for node in nodes}
+
     def kill(self) -> None:
         """Everything of the job at once, on all nodes."""
         nodes = [node.namespace for node in self.lab.plan.members]
@@ -81,13 +100,14 @@ class Cluster:
         eventually("it is gone", lambda: "python" not in self.jobs().values(), 20)
 
     def jobs(self) -> dict[int, str]:
-        """Processes on the nodes but the agents."""
+        """Processes on the nodes but the agents and their spawners."""
         agents = {
             int((self.lab.folder / "nodes" / node.name / "agent.pid").read_text())
             for node in self.lab.plan.members
         }
         nodes = [node.namespace for node in self.lab.plan.members]
-        return {pid: comm for pid, comm in namespaces.processes(nodes).items() if pid not in agents}
+        found = namespaces.processes(nodes)
+        return {pid: comm for pid, comm in found.items() if pid not in agents and not is_spawner(pid)}
 
     def restore(self, snapshot: str, nodes: str, *options: str) -> Any:
         return self.engine.ok("restore", snapshot, "--nodes", nodes, "--json", *options).json
@@ -97,6 +117,16 @@ class Cluster:
         self.slow.unlink()
         eventually("it ends", lambda: all("final" in "".join(v[-1:]) for v in losses(self.out).values()), 120)
         return by_step(self.out)
+
+
+def is_spawner(pid: int) -> bool:
+    """Its workers have the same command line, and while it starts the same name; but another parent."""
+    try:
+        parent = procfs.read_stat(pid).ppid
+        own, parents = (Path(f"/proc/{p}/cmdline").read_bytes().split(b"\0") for p in (pid, parent))
+    except (OSError, procfs.ProcessGoneError):
+        return False
+    return b"spawner" in own and b"--listen" in parents
 
 
 def by_step(out: Path) -> dict[int, dict[str, str]]:

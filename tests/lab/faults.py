@@ -10,7 +10,8 @@ agent, for so long before the phase is told.
 
 - VICTIM: `worker`, `agent`, `guard`, `criu` or `all` but criu is killed, `hang` stops the worker,
   `agent-hang` the agent, and `cut` takes the node's management NIC down;
-- SIDE: `before` or `after`;
+  `every=NAME` kills the node's processes of that name, and `cut-data` drops all on its first NIC;
+- SIDE: `before`, `after`, or `in=SECONDS` after the phase has begun;
 - PHASE: one of the barrier's.
 
 What was done is written to FAULTS.done, so that a test knows that its fault was no empty threat.
@@ -36,6 +37,9 @@ from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError, thread_states
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.links import Arrived
 
+_AGENT = os.getppid()
+"""In a worker: its agent. The spawner, whose fork it is, has run this line."""
+
 
 def stop_wholly(pid: int) -> None:
     """Stop a process and wait until none of its threads does anything any more: on a busy machine one may
@@ -45,29 +49,55 @@ def stop_wholly(pid: int) -> None:
         time.sleep(0.001)
 
 
+_CUT = """table inet cut {
+    chain in { type filter hook prerouting priority -500; iifname eth0 drop; }
+    chain out { type filter hook postrouting priority 500; oifname eth0 drop; }
+}"""
+
+
+def kill_every(name: str) -> bool:
+    """Kill the processes of this lab node that run that program."""
+    node, found = os.readlink("/proc/self/ns/net"), False
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            comm = (process / "comm").read_text().strip()
+            criu = comm != "cw-init" and b"\0swrk\0" in (process / "cmdline").read_bytes()
+            if os.readlink(process / "ns" / "net") == node and name == ("criu" if criu else comm):
+                os.kill(int(process.name), signal.SIGKILL)
+                found = True
+    return found
+
+
 def strike(victim: str, work: Any) -> bool:
     """Returns whether there was somebody to strike."""
-    from cw_snapshot.coordinator.node.take import TakeWork
     from cw_snapshot.lab.plan import MANAGEMENT
     from cw_snapshot.snapshot.launch import host_pid
 
     try:
-        match victim:
+        match victim.partition("=")[0]:
+            case "every":
+                return kill_every(victim.partition("=")[2])
+            case "cut-data":
+                subprocess.run(["nft", _CUT], check=True)
+            case "all" if not hasattr(work, "_node"):
+                kill_every("cw-guard")
+                os.kill(_AGENT, signal.SIGKILL)
+                os.kill(os.getpid(), signal.SIGKILL)
             case "all":
                 os.kill(work._node._guard._process.pid, signal.SIGKILL)
-                os.kill(os.getppid(), signal.SIGKILL)
+                os.kill(_AGENT, signal.SIGKILL)
                 os.kill(os.getpid(), signal.SIGKILL)
             case "worker":
                 os.kill(os.getpid(), signal.SIGKILL)
             case "hang":
                 os.kill(os.getpid(), signal.SIGSTOP)
             case "agent":
-                os.kill(os.getppid(), signal.SIGKILL)
+                os.kill(_AGENT, signal.SIGKILL)
             case "agent-hang":
-                stop_wholly(os.getppid())
+                stop_wholly(_AGENT)
             case "guard":
                 os.kill(work._node._guard._process.pid, signal.SIGKILL)
-            case "criu" if isinstance(work, TakeWork):
+            case "criu" if type(work).__name__ == "TakeWork":
                 node: Any = work._node
                 os.killpg(node._session.pid, signal.SIGKILL)
             case "criu":
@@ -97,6 +127,9 @@ def arrange(kind: type[Any], faults: Path, node: str) -> None:
 
     def do(work: Any, phase: Phase) -> Any:
         at(work, "before", phase)
+        match faults.read_text().split():
+            case [where, _, side, when] if (where, when) == (node, phase) and side.startswith("in="):
+                threading.Timer(float(side[3:]), at, [work, side, phase]).start()
         result = original(work, phase)
         at(work, "after", phase)
         return result
@@ -164,12 +197,15 @@ def main(words: Sequence[str]) -> int:
     kind, faults, *rest = words
     if kind == "worker":
         from cw_snapshot.coordinator.node import worker as node_worker
-        from cw_snapshot.coordinator.node.restore import RestoreWork
-        from cw_snapshot.coordinator.node.take import TakeWork
 
-        with suppress(FileNotFoundError):
-            arrange(TakeWork, Path(faults), rest[1])
-            arrange(RestoreWork, Path(faults), rest[1])
+        work_for = node_worker.work_for
+
+        def faulty_work(*words: Any) -> Any:
+            work = work_for(*words)
+            arrange(type(work), Path(faults), rest[1])
+            return work
+
+        node_worker.work_for = faulty_work
         return node_worker.main(rest)
 
     from cw_snapshot.cli import main as cli

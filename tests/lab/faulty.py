@@ -18,7 +18,7 @@ from cw_snapshot.lab.plan import MANAGEMENT
 from cw_snapshot.snapshot import work_folder
 from cw_snapshot.snapshot.memory import shadows
 from tests.engine import Engine, eventually
-from tests.lab.cluster import EXCHANGE, Cluster
+from tests.lab.cluster import EXCHANGE, Cluster, is_spawner
 from tests.lab.conftest import MakeLab
 from tests.lab.faults import COMMANDS
 from tests.root.test_kill_table import sockets_in_repair, stopped
@@ -31,11 +31,14 @@ NODE = "n2"
 class Faulty(Cluster):
     """A cluster with a node to which things happen."""
 
-    def __init__(self, engine: Engine, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(
+        self, engine: Engine, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch, nodes: int = 2
+    ) -> None:
+        self.node = NODE
         self.faults = engine.folder / "faults"
         self.faults.touch()
         monkeypatch.setattr(agents, "_AGENT", (str(FAULTS), "agent", str(self.faults)))
-        super().__init__(engine, make_lab(nodes=2, nics=1), EXCHANGE)
+        super().__init__(engine, make_lab(nodes=nodes, nics=1), EXCHANGE)
 
     def strike(self, victim: str, side: str, phase: str, *words: str) -> subprocess.CompletedProcess[str]:
         """A command during which something happens: to its own process or to a node."""
@@ -60,7 +63,7 @@ class Faulty(Cluster):
         if at_command:
             command = [sys.executable, str(FAULTS), "command", victim, side, phase]
         else:
-            self.faults.write_text(f"{NODE} {victim} {side} {phase}")
+            self.faults.write_text(f"{self.node} {victim} {side} {phase}")
         return subprocess.run(
             [*command, *words],
             env=self.engine.environment,
@@ -72,9 +75,11 @@ class Faulty(Cluster):
 
     def mend(self, victim: str) -> None:
         """Put right what an operator or a supervisor would."""
-        node = self.lab.node(NODE)
+        node = self.lab.node(self.node)
         if victim == "cut":
             namespaces.batch([f"link set {MANAGEMENT} up"], namespace=node.namespace)
+        elif victim == "cut-data":
+            namespaces.run([*namespaces.entering(node.namespace), "nft", "delete table inet cut"])
         elif victim == "agent-hang":
             os.kill(agents.running(self.lab.folder, node) or 0, signal.SIGCONT)
         elif victim in ("agent", "all"):
@@ -175,4 +180,4 @@ def _is_ours(pid: int) -> bool:
 
 
 def _is_worker(pid: int) -> bool:
-    return _is_ours(pid) and b"worker" in _command_line(pid)
+    return _is_ours(pid) and b"worker" in _command_line(pid) and not is_spawner(pid)

@@ -14,7 +14,7 @@ class DescribeRequest(_message.Message):
     def __init__(self, job: _Optional[str] = ...) -> None: ...
 
 class NodeFacts(_message.Message):
-    __slots__ = ("protocol", "version", "node", "boot_id", "interfaces", "newest_epoch", "running_trees", "restores")
+    __slots__ = ("protocol", "version", "node", "boot_id", "interfaces", "newest_epoch", "running_trees", "restores", "running_jobs")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -23,6 +23,7 @@ class NodeFacts(_message.Message):
     NEWEST_EPOCH_FIELD_NUMBER: _ClassVar[int]
     RUNNING_TREES_FIELD_NUMBER: _ClassVar[int]
     RESTORES_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_JOBS_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     version: str
     node: str
@@ -31,7 +32,8 @@ class NodeFacts(_message.Message):
     newest_epoch: int
     running_trees: _containers.RepeatedScalarFieldContainer[int]
     restores: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, protocol: _Optional[int] = ..., version: _Optional[str] = ..., node: _Optional[str] = ..., boot_id: _Optional[str] = ..., interfaces: _Optional[_Iterable[_Union[Interface, _Mapping]]] = ..., newest_epoch: _Optional[int] = ..., running_trees: _Optional[_Iterable[int]] = ..., restores: _Optional[_Iterable[str]] = ...) -> None: ...
+    running_jobs: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, protocol: _Optional[int] = ..., version: _Optional[str] = ..., node: _Optional[str] = ..., boot_id: _Optional[str] = ..., interfaces: _Optional[_Iterable[_Union[Interface, _Mapping]]] = ..., newest_epoch: _Optional[int] = ..., running_trees: _Optional[_Iterable[int]] = ..., restores: _Optional[_Iterable[str]] = ..., running_jobs: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Interface(_message.Message):
     __slots__ = ("name", "addresses")
@@ -157,6 +159,22 @@ class EndRequest(_message.Message):
     incarnation: int
     def __init__(self, job: _Optional[str] = ..., grace_seconds: _Optional[float] = ..., tree: _Optional[int] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
+class SettleRequest(_message.Message):
+    __slots__ = ("operation", "verdict")
+    OPERATION_FIELD_NUMBER: _ClassVar[int]
+    VERDICT_FIELD_NUMBER: _ClassVar[int]
+    operation: str
+    verdict: str
+    def __init__(self, operation: _Optional[str] = ..., verdict: _Optional[str] = ...) -> None: ...
+
+class SettleFacts(_message.Message):
+    __slots__ = ("verdict", "parked")
+    VERDICT_FIELD_NUMBER: _ClassVar[int]
+    PARKED_FIELD_NUMBER: _ClassVar[int]
+    verdict: str
+    parked: bool
+    def __init__(self, verdict: _Optional[str] = ..., parked: bool = ...) -> None: ...
+
 class ToNode(_message.Message):
     __slots__ = ("begin", "command", "claims", "finish")
     BEGIN_FIELD_NUMBER: _ClassVar[int]
@@ -180,7 +198,7 @@ class FromNode(_message.Message):
     def __init__(self, vote: _Optional[_Union[Vote, _Mapping]] = ..., claim: _Optional[_Union[Claim, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ...) -> None: ...
 
 class Begin(_message.Message):
-    __slots__ = ("epoch", "operation", "job", "repository", "pause_limit_seconds", "take", "restore", "tree", "protocol", "repository_key")
+    __slots__ = ("epoch", "operation", "job", "repository", "pause_limit_seconds", "take", "restore", "move", "tree", "protocol", "repository_key")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     OPERATION_FIELD_NUMBER: _ClassVar[int]
     JOB_FIELD_NUMBER: _ClassVar[int]
@@ -188,6 +206,7 @@ class Begin(_message.Message):
     PAUSE_LIMIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     TAKE_FIELD_NUMBER: _ClassVar[int]
     RESTORE_FIELD_NUMBER: _ClassVar[int]
+    MOVE_FIELD_NUMBER: _ClassVar[int]
     TREE_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     REPOSITORY_KEY_FIELD_NUMBER: _ClassVar[int]
@@ -198,10 +217,11 @@ class Begin(_message.Message):
     pause_limit_seconds: float
     take: BeginTake
     restore: BeginRestore
+    move: BeginMove
     tree: int
     protocol: int
     repository_key: bytes
-    def __init__(self, epoch: _Optional[int] = ..., operation: _Optional[str] = ..., job: _Optional[str] = ..., repository: _Optional[str] = ..., pause_limit_seconds: _Optional[float] = ..., take: _Optional[_Union[BeginTake, _Mapping]] = ..., restore: _Optional[_Union[BeginRestore, _Mapping]] = ..., tree: _Optional[int] = ..., protocol: _Optional[int] = ..., repository_key: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., operation: _Optional[str] = ..., job: _Optional[str] = ..., repository: _Optional[str] = ..., pause_limit_seconds: _Optional[float] = ..., take: _Optional[_Union[BeginTake, _Mapping]] = ..., restore: _Optional[_Union[BeginRestore, _Mapping]] = ..., move: _Optional[_Union[BeginMove, _Mapping]] = ..., tree: _Optional[int] = ..., protocol: _Optional[int] = ..., repository_key: _Optional[bytes] = ...) -> None: ...
 
 class BeginTake(_message.Message):
     __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only")
@@ -277,13 +297,73 @@ class BeginRestore(_message.Message):
     trust: bool
     def __init__(self, manifest: _Optional[str] = ..., manifest_size: _Optional[int] = ..., snapshot: _Optional[str] = ..., incarnation: _Optional[int] = ..., record: _Optional[str] = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., files: _Optional[str] = ..., redirect_to: _Optional[str] = ..., plan_only: bool = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., trust: bool = ...) -> None: ...
 
+class BeginMove(_message.Message):
+    __slots__ = ("role", "plan_only", "decider", "decider_address", "decider_key", "decides", "link_host", "link_key", "trust", "own_addresses", "peer_addresses", "endpoints", "former_addresses")
+    class OwnAddressesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class PeerAddressesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class EndpointsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class FormerAddressesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    PLAN_ONLY_FIELD_NUMBER: _ClassVar[int]
+    DECIDER_FIELD_NUMBER: _ClassVar[int]
+    DECIDER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    DECIDER_KEY_FIELD_NUMBER: _ClassVar[int]
+    DECIDES_FIELD_NUMBER: _ClassVar[int]
+    LINK_HOST_FIELD_NUMBER: _ClassVar[int]
+    LINK_KEY_FIELD_NUMBER: _ClassVar[int]
+    TRUST_FIELD_NUMBER: _ClassVar[int]
+    OWN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    PEER_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    ENDPOINTS_FIELD_NUMBER: _ClassVar[int]
+    FORMER_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    role: str
+    plan_only: bool
+    decider: str
+    decider_address: str
+    decider_key: str
+    decides: bool
+    link_host: str
+    link_key: bytes
+    trust: bool
+    own_addresses: _containers.ScalarMap[str, str]
+    peer_addresses: _containers.ScalarMap[str, str]
+    endpoints: _containers.ScalarMap[str, str]
+    former_addresses: _containers.ScalarMap[str, str]
+    def __init__(self, role: _Optional[str] = ..., plan_only: bool = ..., decider: _Optional[str] = ..., decider_address: _Optional[str] = ..., decider_key: _Optional[str] = ..., decides: bool = ..., link_host: _Optional[str] = ..., link_key: _Optional[bytes] = ..., trust: bool = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., former_addresses: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
 class Command(_message.Message):
-    __slots__ = ("epoch", "phase")
+    __slots__ = ("epoch", "phase", "json")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
+    JSON_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     phase: str
-    def __init__(self, epoch: _Optional[int] = ..., phase: _Optional[str] = ...) -> None: ...
+    json: str
+    def __init__(self, epoch: _Optional[int] = ..., phase: _Optional[str] = ..., json: _Optional[str] = ...) -> None: ...
 
 class Finish(_message.Message):
     __slots__ = ("durable",)

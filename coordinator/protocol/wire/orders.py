@@ -8,7 +8,15 @@ from pathlib import Path
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
 from cw_snapshot.coordinator.protocol.links import Answer
-from cw_snapshot.coordinator.protocol.orders import Order, Readdressing, RestoreOrder, TakeOrder
+from cw_snapshot.coordinator.protocol.orders import (
+    MoveOrder,
+    Order,
+    Readdressing,
+    RestoreOrder,
+    Role,
+    TakeOrder,
+)
+from cw_snapshot.coordinator.protocol.verdicts import Decider
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.settings import Settings
@@ -42,6 +50,10 @@ def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
             )
         )
         return begin
+    if isinstance(order, MoveOrder):
+        begin.protocol, begin.pause_limit_seconds = service.MOVE_PROTOCOL, settings.max_pause.total_seconds()
+        begin.move.CopyFrom(_move_to_wire(order))
+        return begin
     assert order.addresses is not None, "trees on agents are placed"
     begin.pause_limit_seconds = deadlines.restored_hold(gpu=gpu).total_seconds()
     begin.restore.CopyFrom(
@@ -64,13 +76,51 @@ def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
     return begin
 
 
+def _move_to_wire(order: MoveOrder) -> wire.BeginMove:
+    new = order.addresses or Readdressing({}, {}, {}, {})
+    return wire.BeginMove(
+        role=order.role,
+        plan_only=order.plan_only,
+        decider=order.decider.node,
+        decider_address=order.decider.address,
+        decider_key=order.decider.key,
+        decides=order.decides,
+        link_host=order.link_host,
+        link_key=order.link_key,
+        trust=order.trust,
+        own_addresses=new.own,
+        peer_addresses=new.peers,
+        endpoints=new.endpoints,
+        former_addresses=new.former,
+    )
+
+
+def _readdressing(told: wire.BeginRestore | wire.BeginMove) -> Readdressing:
+    tables = (told.own_addresses, told.peer_addresses, told.endpoints, told.former_addresses)
+    return Readdressing(*map(dict, tables))
+
+
 def from_wire(begin: wire.Begin) -> Order:
     """The order in a first message."""
     if begin.WhichOneof("kind") == "take":
         take = begin.take
         return TakeOrder(begin.job, begin.tree, take.root, take.stop, take.force, take.gpu, take.plan_only)
+    if begin.WhichOneof("kind") == "move":
+        move = begin.move
+        return MoveOrder(
+            begin.job,
+            begin.tree,
+            Role(move.role),
+            Decider(move.decider, move.decider_address, move.decider_key),
+            move.plan_only,
+            move.decides,
+            move.link_host,
+            move.link_key,
+            move.trust,
+            _readdressing(move),
+            begin.operation,
+        )
     told = begin.restore
-    tables = (told.own_addresses, told.peer_addresses, told.endpoints, told.former_addresses)
     return RestoreOrder(
         begin.job,
         begin.tree,
@@ -82,7 +132,7 @@ def from_wire(begin: wire.Begin) -> Order:
         Path(told.redirect_to) if told.redirect_to else None,
         told.trust,
         told.plan_only,
-        Readdressing(*map(dict, tables)),
+        _readdressing(told),
     )
 
 

@@ -13,7 +13,7 @@ import grpc
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
 SERVICE = "cw_snapshot.v1.Agent"
-PROTOCOL = 4
+PROTOCOL = 5
 """The version of `agent.proto`, whose header says when to raise it."""
 KEEPALIVE = (
     ("grpc.keepalive_time_ms", 10_000),
@@ -37,11 +37,13 @@ _UNARY: dict[str, tuple[Any, Any]] = {
     "Log": (wire.LogQuery, wire.LogBlock),
     "Links": (wire.JobQuery, wire.LinkFacts),
     "End": (wire.EndRequest, wire.JobFacts),
+    "Settle": (wire.SettleRequest, wire.SettleFacts),
 }
 
 
 PLAN_PROTOCOL = 4
 """The protocol version that a take's plan needs."""
+MOVE_PROTOCOL = 5
 
 
 def needed_protocol(*, gpu: bool) -> int:
@@ -54,7 +56,7 @@ def needed_protocol(*, gpu: bool) -> int:
 
 def is_plan(begin: wire.Begin) -> bool:
     """Whether it only asks what an operation would find or do."""
-    return begin.take.plan_only or begin.restore.plan_only
+    return begin.take.plan_only or begin.restore.plan_only or begin.move.plan_only
 
 
 class Servicer(Protocol):
@@ -66,6 +68,7 @@ class Servicer(Protocol):
     def log(self, request: wire.LogQuery) -> wire.LogBlock: ...
     def links(self, request: wire.JobQuery) -> wire.LinkFacts: ...
     def end(self, request: wire.EndRequest) -> wire.JobFacts: ...
+    def settle(self, request: wire.SettleRequest) -> wire.SettleFacts: ...
     def operate(
         self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext
     ) -> Iterator[wire.FromNode]: ...

@@ -123,7 +123,7 @@ def test_a_job_whose_nodes_are_dead_can_be_closed(tmp_path: Path) -> None:
     jobs.note_stop(job)
     stopped = jobs.find("job")
     assert stopped is not None and (stopped.stopped, stopped.may_run_on) == (True, [])
-    assert not may_run(stopped, some, pytest.fail)
+    assert not may_run(ClusterJobs(Path("/nonexistent")), stopped, some, pytest.fail)
     newer = replace(job, incarnation=1)
     jobs.save(newer)
     jobs.note_stop(job)
@@ -162,7 +162,9 @@ def test_nodes_are_not_asked_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who waits for a notice wants to know some times a second."""
     answers = [True, False]
     monkeypatch.setattr(cluster_jobs, "may_run", lambda *_: answers.pop(0))
-    runs = StillRuns(ClusterJob("a", 0, ["n1"], ["x"], ""), cluster(n1=None))
+    runs = StillRuns(
+        ClusterJobs(Path("/nonexistent")), ClusterJob("a", 0, ["n1"], ["x"], ""), cluster(n1=None)
+    )
     assert [runs() for _ in range(100)] == [True] * 100
     monkeypatch.setattr(cluster_jobs, "_ASK", timedelta())
     assert not runs()

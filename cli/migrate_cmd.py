@@ -1,0 +1,142 @@
+"""`cw-snapshot migrate`: move a node's ranks to another node while the job lives."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from cw_snapshot.cli.command import Context, command, note, settings_options
+from cw_snapshot.cli.nodes_option import NodeNames
+from cw_snapshot.cli.progress import Display
+from cw_snapshot.cli.tables import printable, size_text
+from cw_snapshot.errors import ExitCode, UsageError
+from cw_snapshot.snapshot.findings import refusals, together
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.lead.move_plan import MoveReport
+
+
+@command(
+    "migrate",
+    ExitCode.REFUSED,
+    ExitCode.ABORTED,
+    ExitCode.NOT_FOUND,
+    ExitCode.HARMED,
+    meanings={
+        ExitCode.REFUSED: "refused; the job runs where it was",
+        ExitCode.ABORTED: "aborted; the job runs where it was",
+        ExitCode.NOT_FOUND: "no such job or node",
+        ExitCode.HARMED: "the job waits for a node, or may be harmed; the message says what to do",
+    },
+)
+@settings_options("max_pause", "trust")
+@click.option("--from", "sources", type=NodeNames(), multiple=True, metavar="A,B", help="The nodes to leave.")
+@click.option(
+    "--to",
+    "destinations",
+    type=NodeNames(),
+    multiple=True,
+    metavar="C,D",
+    help="One node for each of --from. Default: idle nodes on which the job has never been.",
+)
+@click.option("--interface", metavar="NAME", help="The source's interface for the pages (its first).")
+@click.option("--plan", is_flag=True, help="Only check the nodes and predict the pause.")
+@click.option("--force", is_flag=True, help="Try despite findings about the job, or a long predicted pause.")
+@click.option("--settle", is_flag=True, help="Finish a move that was interrupted, one way or the other.")
+@click.option(
+    "--assume-dead",
+    multiple=True,
+    metavar="NODE",
+    help="With --settle: this unreachable node is off and stays so; may be repeated.",
+)
+@click.argument("job")
+def migrate_command(
+    context: Context,
+    sources: tuple[list[str], ...],
+    destinations: tuple[list[str], ...],
+    interface: str | None,
+    plan: bool,
+    force: bool,
+    settle: bool,
+    assume_dead: tuple[str, ...],
+    job: str,
+) -> None:
+    """Move all ranks of JOB off some nodes. It continues at the same step after a short pause.
+
+    Memory is copied while the job runs; only what has changed since then is sent in the pause. The other
+    ranks keep their processes and connections. No repository is needed.
+    """
+    if settle and (sources or destinations or plan):
+        raise UsageError(what="--settle finishes the last move; omit --from, --to and --plan")
+    if not settle and assume_dead:
+        raise UsageError(what="--assume-dead needs --settle. Ranks of a dead node can only be restored")
+    if not settle and not sources:
+        raise UsageError(what="name the node to leave with --from NODE")
+    old, new = (NodeNames()([n for names in given for n in names]) or [] for given in (sources, destinations))
+    store = context.store()
+    if (known := store.on_nodes(job)) is None:
+        store.find(job)
+        raise UsageError(
+            what=f"job {job} was started without --nodes; only jobs on a cluster's nodes can move"
+        )
+    if settle:
+        _settle(context, job, assume_dead)
+        return
+    from cw_snapshot.coordinator.lead.agent_site import AgentSite
+    from cw_snapshot.coordinator.lead.migrate import migrate
+    from cw_snapshot.coordinator.lead.move_plan import MoveRequest
+    from cw_snapshot.coordinator.node.preflight import MoveRefusedError
+
+    site = AgentSite(store, context.settings, [*known.nodes, *new])
+    with Display() as display:
+        report = migrate(MoveRequest(job, old, new, interface, force), site, display, plan_only=plan)
+    if not force and plan and (bad := refusals(report.findings)):
+        raise MoveRefusedError(bad)
+    for finding in together(report.findings):
+        note(printable(f"warning: {finding}"))
+    for line in report.notes:
+        note(printable(f"note: {line}"))
+    if plan:
+        context.answer("migrate-plan", report.to_json(), lambda: _print_plan(report))
+    else:
+        context.emit("migrate", report.to_json(), lambda: _print_report(report))
+
+
+def _print_plan(report: MoveReport) -> None:
+    click.echo(f"job {report.job} can move with a pause of about {report.predicted_pause_seconds:.1f} s")
+    for t in report.trees:
+        click.echo(
+            f"  tree {t['tree']}: {t['from']} -> {t['to']}, {size_text(t['bytes'])}, of which "
+            f"{size_text(t['changing_bytes'])} change; link {size_text(t['link_bytes_per_second'])}/s"
+        )
+
+
+def _print_report(report: MoveReport) -> None:
+    paused = "" if report.pause_seconds is None else f"; it paused for {report.pause_seconds:.2f} s"
+    click.echo(f"job {report.job} has moved{paused}")
+    for t in report.trees:
+        line = f"  tree {t['tree']}: {t['from']} -> {t['to']}"
+        if "ahead_bytes" in t:
+            line += f", {size_text(t['ahead_bytes'])} ahead, {size_text(t['changed_bytes'])} in the pause"
+        click.echo(line)
+
+
+def _settle(context: Context, job: str, assume_dead: tuple[str, ...]) -> None:
+    from cw_snapshot.coordinator.lead.migrate import refuse_if_waiting
+    from cw_snapshot.coordinator.lead.move_verdict import settle
+
+    jobs = context.store().cluster
+    with jobs.alone(job):
+        move = jobs.open_move(job)
+        settled = settle(jobs, move, context.cluster(), assume_dead=assume_dead) if move else None
+        now = jobs.find(job)
+    assert now is not None
+    for line in refuse_if_waiting(now, settled) if settled else ():
+        note(f"note: {line}")
+    verdict = settled.verdict.value if settled else None
+    what = {None: "no move is open", "went": "the move went through", "ended": "the move is off"}[verdict]
+    text = f"{what}; the nodes of job {job} are {', '.join(dict.fromkeys(now.nodes))}"
+    context.emit(
+        "migrate-settle", {"job": job, "verdict": verdict, "nodes": now.nodes}, lambda: click.echo(text)
+    )

@@ -1,0 +1,269 @@
+"""Moving the trees of some nodes to others while the rest of the job stays alive."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from functools import partial
+
+from cw_snapshot.coordinator.lead import failures
+from cw_snapshot.coordinator.lead.agent_site import AgentSite
+from cw_snapshot.coordinator.lead.cluster_jobs import ask_everybody, job_addresses, trees_of
+from cw_snapshot.coordinator.lead.conduct import Conductor
+from cw_snapshot.coordinator.lead.move_plan import TREE_FIELDS, MoveReport, MoveRequest, choose_spares
+from cw_snapshot.coordinator.lead.move_verdict import Settled, settle
+from cw_snapshot.coordinator.lead.placement import member_names
+from cw_snapshot.coordinator.lead.rerouting import Rerouting
+from cw_snapshot.coordinator.lead.site import Progress
+from cw_snapshot.coordinator.node.preflight import MoveRefusedError, refusals_that_stand
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Barrier, Outcome, Phase
+from cw_snapshot.coordinator.protocol.links import Facts
+from cw_snapshot.coordinator.protocol.orders import MoveOrder, Role
+from cw_snapshot.coordinator.protocol.verdicts import Decider, Verdict
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, OpenMove
+from cw_snapshot.coordinator.signals import ignore_signals
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import Finding, Severity
+
+
+class MoveUnfinishedError(CwError):
+    """Job {job} {state}, but {nodes} has not confirmed that its trees run again. The job waits for them.
+
+    Fix: bring back the agent there, or the network to it. The node then asks for the verdict by itself;
+    `cw-snapshot migrate {job} --settle` tells it too.
+    """
+
+    exit_code = ExitCode.HARMED
+
+
+class MovedTreeLostError(CwError):
+    """Job {job} has moved, but no longer runs on {nodes}.
+
+    Fix: see `cw-snapshot logs {job}`; stop it, and restore its last snapshot.
+    """
+
+    exit_code = ExitCode.HARMED
+
+
+def migrate(
+    request: MoveRequest, site: AgentSite, progress: Progress, *, plan_only: bool = False
+) -> MoveReport:
+    """Move all trees of the sources at once; with `plan_only`, only report what would happen.
+
+    :raises CwError: after exit codes 2 to 4 the job runs where it was. With 10 it waits or is harmed, and
+        the message says what to do.
+    """
+    options = {"from": list(request.sources), "to": list(request.destinations), "force": request.force}
+    report = MoveReport(request.job)
+    with site.session("migrate", request.job, None if plan_only else {"options": options}, progress):
+        if not plan_only and (earlier := site.store.cluster.open_move(request.job)):
+            settle(site.store.cluster, earlier, site.cluster)
+        job = site.job(request.job)
+        request.check(job)
+        destinations = request.destinations or choose_spares(
+            job.id, len(request.sources), ask_everybody(job.id, site.cluster, ())
+        )
+        moves = dict(zip(request.sources, destinations, strict=True))
+        try:
+            _Move(request, job, moves, site, report, plan_only=plan_only).lead()
+        finally:
+            if site.op:
+                site.op.result = report.to_json()
+    return report
+
+
+def refuse_if_waiting(job: ClusterJob, settled: Settled) -> list[str]:
+    """Notes on nodes that may still hold a copy which will never run.
+
+    :param job: after the verdict.
+    :raises MoveUnfinishedError: a node that the job needs may not know the verdict.
+    """
+    if needed := [node for node in settled.waiting if node in job.nodes]:
+        state = "has moved" if settled.verdict is Verdict.WENT else "stays where it was"
+        raise MoveUnfinishedError(job=job.id, state=state, nodes=", ".join(needed))
+    return [f"{node} may still hold a paused copy; it removes it once it is back" for node in settled.waiting]
+
+
+class _Move:
+    """Casts the roles, and passes on what one member must know of another."""
+
+    def __init__(
+        self,
+        request: MoveRequest,
+        job: ClusterJob,
+        moves: Mapping[str, str],
+        site: AgentSite,
+        report: MoveReport,
+        *,
+        plan_only: bool,
+    ) -> None:
+        self._request, self._job, self._site, self._report = request, job, site, report
+        self._plan_only = plan_only
+        self._jobs = site.store.cluster
+        self._to = {tree: moves[node] for tree, node in enumerate(job.nodes) if node in moves}
+        self._nodes = [*job.nodes, *self._to.values()]
+        self._before = member_names(job.nodes)
+        """The member that has each tree before the move."""
+        self._after = member_names([moves.get(node, node) for node in job.nodes])
+        self._decider = self._to[min(self._to)]
+        self._open: OpenMove | None = None
+        facts = site.connect(job.id, self._nodes)
+        self._rerouting = Rerouting(job, moves, site.interfaces)
+        report.operation = site.op.id if site.op else None
+        members, orders = [*self._before, *(self._after[tree] for tree in self._to)], self._orders(facts)
+        self._links = site.link_members(members, self._nodes, orders)
+        barrier = Barrier(self._links.epoch, members, orders[0].phases)
+        limits = deadlines.move_phases(site.settings.max_pause)
+        self._conductor = Conductor(barrier, self._links, limits, site.bytes_done)
+        self._done = self._conductor.result
+        self._findings: list[Finding] = []
+
+    def _orders(self, facts: Mapping[str, wire.NodeFacts]) -> list[MoveOrder]:
+        decider = Decider(self._decider, self._site.cluster.address(self._decider), secrets.token_hex(32))
+        order = partial(MoveOrder, self._job.id, decider=decider, plan_only=self._plan_only)
+        orders = [order(tree, Role.STAYING) for tree in range(len(self._job.nodes))]
+        for tree in self._to:
+            source = self._job.nodes[tree]
+            host = job_addresses(source, facts[source], self._request.interface)[1][0]
+            orders[tree] = order(tree, Role.SOURCE, link_host=host, link_key=secrets.token_bytes(32))
+            orders.append(
+                replace(
+                    orders[tree],
+                    role=Role.DESTINATION,
+                    decides=tree == min(self._to),
+                    trust=self._site.settings.trust,
+                    addresses=self._rerouting.readdressing(tree),
+                )
+            )
+        return orders
+
+    def lead(self) -> None:
+        try:
+            self._conductor.run(self._prepare)
+        except Exception as error:
+            self._done.raised = error
+        ignore_signals()
+        try:
+            settled = self._conclude()
+        finally:
+            # Parked members wait for a verdict, and may outlast us.
+            self._done.silent = self._conductor.settle(deadlines.NETWORK if self._open else deadlines.GIVE_UP)
+            self._collect()
+        if settled is not None:
+            self._report.notes += refuse_if_waiting(self._site.job(self._job.id), settled)
+        if settled is not None and settled.verdict is Verdict.WENT:
+            self._report.notes += [f"after the verdict: {why}" for why in self._done.barrier.why]
+        elif self._done.barrier.outcome is not Outcome.DONE:
+            raise failures.of_move(self._done) from self._done.raised
+        if self._plan_only:
+            self._report.findings += self._too_slow()
+        else:
+            self._refuse_if_lost()
+
+    def _conclude(self) -> Settled | None:
+        barrier = self._done.barrier
+        if barrier.outcome is Outcome.DONE:
+            if self._open:
+                self._jobs.close_move(self._job.id)
+                self._open = None
+            self._links.finish(durable=True)
+        if self._open is None:
+            return None
+        went = self._after[min(self._to)] in self._done.facts.get(Phase.WENT, {})
+        known = Verdict.WENT if went else Verdict.ENDED if barrier.outcome is Outcome.ABORTED else None
+        return settle(self._jobs, self._open, self._site.cluster, known=known)
+
+    def _of_sources(self, phase: Phase) -> dict[int, Facts]:
+        return {tree: self._done.facts[phase][self._before[tree]] for tree in self._to}
+
+    def _prepare(self, phase: Phase) -> None:
+        """Called before each phase is sent."""
+        self._site.before(phase)
+        if phase is Phase.AHEAD:
+            planned = self._of_sources(Phase.PLAN)
+            self._findings = self._rerouting.findings(
+                {t: f["outline"]["sockets"] for t, f in planned.items()}
+            )
+            self._collect()
+            if bad := refusals_that_stand(self._report.findings, force=self._request.force):
+                raise MoveRefusedError(bad)
+            self._site.stage("measure" if self._plan_only else "ahead")
+            self._links.brief({self._after[tree]: facts for tree, facts in planned.items()})
+        elif phase is Phase.OPEN:
+            self._collect()
+            if bad := refusals_that_stand(self._too_slow(), force=self._request.force):
+                raise MoveRefusedError(bad)
+            self._site.stage("pause")
+        elif phase is Phase.REBUILD:
+            routes = partial(self._rerouting.routes, sockets=self._sockets)
+            self._links.brief({member: {"routes": routes(tree)} for tree, member in enumerate(self._after)})
+        elif phase is Phase.YIELD:
+            ignore_signals()  # finishing is now quicker than going back
+            assert self._report.operation is not None
+            after, nodes = asdict(self._rerouting.job_after(self._sockets)), list(dict.fromkeys(self._nodes))
+            move = OpenMove(self._report.operation, self._job.id, self._decider, nodes, after)
+            self._jobs.begin_move(move)
+            self._open = move
+        elif phase is Phase.COMPLETE:  # before the sources end, or the job would seem to have died
+            assert self._open is not None
+            self._jobs.note_verdict(self._open, Verdict.WENT)
+
+    @property
+    def _sockets(self) -> dict[int, list[Facts]]:
+        return {tree: facts["sockets"] for tree, facts in self._of_sources(Phase.SKELETON).items()}
+
+    def _too_slow(self) -> list[Finding]:
+        predicted, allowed = (
+            self._report.predicted_pause_seconds,
+            self._site.settings.max_pause.total_seconds(),
+        )
+        if predicted is None or predicted <= allowed:
+            return []
+        what = f"the pause would be about {predicted:.1f} s; --max-pause allows {allowed:g} s"
+        evidence = "; ".join(
+            f"tree {t['tree']}: {t['changing_bytes'] >> 20} MiB change, "
+            f"link {t['link_bytes_per_second'] >> 20} MiB/s"
+            for t in self._report.trees
+        )
+        fix = "raise --max-pause, or use a faster link with --interface"
+        return [Finding("pause-too-long", Severity.REFUSAL, what, evidence, fix)]
+
+    def _collect(self) -> None:
+        """Bring the report up to date."""
+        done, report = self._done, self._report
+        report.phase_seconds = done.durations
+        told = [(member, facts) for phase in done.facts.values() for member, facts in phase.items()]
+        found = [(member, Finding.from_json(f)) for member, facts in told for f in facts["findings"]]
+        report.findings = self._findings + [
+            replace(f, evidence=f"{member}: {f.evidence}" if f.evidence else member)
+            for member, f in found
+            if f.code != "tcp-outside"  # a tree alone can't tell; rerouting can
+        ]
+        report.notes = [f"{member}: {note}" for member, facts in told for note in facts.get("notes", [])]
+        if len(resumed := done.facts.get(Phase.GO, {})) == len(self._nodes):
+            report.pause_seconds = max(facts["pause_seconds"] for facts in resumed.values())
+        report.trees = [self._tree_report(tree) for tree in self._to]
+
+    def _tree_report(self, tree: int) -> Facts:
+        facts = self._done.merged(self._before[tree], *Phase) | self._done.merged(self._after[tree], *Phase)
+        facts = facts.get("outline", {}) | facts
+        return {
+            "tree": tree,
+            "from": self._job.nodes[tree],
+            "to": self._to[tree],
+            "addresses": dict(self._rerouting.readdressing(tree).own),
+            **{key: facts[key] for key in TREE_FIELDS if key in facts},
+        }
+
+    def _refuse_if_lost(self) -> None:
+        job = self._site.job(self._job.id)
+        lost = [
+            job.nodes[tree]
+            for tree, facts in trees_of(job, self._site.cluster).items()
+            if not isinstance(facts, CwError) and (facts.state == wire.JobFacts.LOST or facts.exit_code)
+        ]
+        if lost:
+            raise MovedTreeLostError(job=job.id, nodes=", ".join(dict.fromkeys(lost)))

@@ -1,0 +1,83 @@
+"""The source's part of a move, until YIELD."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from datetime import timedelta
+
+from cw_snapshot.coordinator.node.move_work import MoveWork, Steps
+from cw_snapshot.coordinator.node.work import Workplace
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.deadlines import JobSize
+from cw_snapshot.coordinator.protocol.links import Facts
+from cw_snapshot.coordinator.protocol.orders import MoveOrder
+from cw_snapshot.coordinator.protocol.page_link import PageSender
+from cw_snapshot.snapshot.cost import job_facts
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.move.departure import Departure
+
+_WATCHED = timedelta(seconds=2)
+"""How long a plan watches the memory change."""
+
+
+class SourceWork(MoveWork):
+    """:raises CwError: the job does not run here."""
+
+    def __init__(self, order: MoveOrder, place: Workplace) -> None:
+        super().__init__(order, place)
+        self._record = place.store.running(order.job)
+        tree = trees.find(self._record.root_pid)
+        self._job = job_facts.read(tree)
+        size = JobSize(self._job.processes, self._job.private_bytes)
+        self._tree = Departure(
+            tree,
+            criu=find_criu(),
+            name=place.name,
+            limits=deadlines.take_limits(size, place.settings.max_pause, stop=False),
+            guard_log=place.guard_log,
+            log_level=place.settings.criu_log_level,
+        )
+        self._link = PageSender(order.link_host, order.link_key)
+
+    def _steps(self) -> Steps:
+        return {
+            Phase.PLAN: self._plan,
+            Phase.AHEAD: self._ahead,
+            Phase.OPEN: self._tree.open,
+            Phase.STOP: self._tree.stop,
+            Phase.SKELETON: lambda: {"sockets": self._tree.skeleton()},
+            Phase.REBUILD: self._tree.drain,
+        }
+
+    def _plan(self) -> Facts:
+        self._findings += self._tree.preflight(self._job)
+        return {
+            "outline": self._tree.outline(),
+            "record": asdict(self._record),
+            "port": self._link.port,
+            "processes": self._job.processes,
+        }
+
+    def _ahead(self) -> Facts:
+        self._link.accept(deadlines.PLAN)  # the destination dials once it has found nothing in the way
+        rate = self._link.probe()
+        if self._order.plan_only:
+            changing = self._tree.sample_changes(_WATCHED)
+        else:
+            self._part = self._tree
+            self._tree.ahead(self._link, self._place.progress)
+            changing = self._tree.changed_bytes()
+        return {"changing_bytes": changing, "link_bytes_per_second": round(rate)}
+
+    def _break(self, error: Exception) -> None:
+        self._link.fail(error)
+
+    def _summary(self) -> Facts:
+        self._findings += self._tree.notes
+        return {**self._tree.stats, "wire_bytes": self._link.wire_bytes}
+
+    def undo(self, error: BaseException | None = None) -> None:
+        self._place.keep_log(self._tree.log, error)
+        super().undo(error)

@@ -1,0 +1,121 @@
+"""An agent's duties in moves: answering for verdicts, and keeping the promises of workers that have died."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import signal
+import socket
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.coordinator.protocol import deadlines, verdicts
+from cw_snapshot.coordinator.protocol.verdicts import Verdict
+from cw_snapshot.coordinator.records.ledger import PROMISE, Ledger
+from cw_snapshot.coordinator.records.presence import lives
+from cw_snapshot.coordinator.state import BusyError, exclusive, read_json, read_record
+from cw_snapshot.snapshot.kernel.procfs import boot_id
+from cw_snapshot.snapshot.network import routes
+
+_ROUND_SECONDS = 2.0
+_log = logging.getLogger(__name__)
+
+
+class MoveWatch:
+    """Two threads that last as long as the agent."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._state_dir = state_dir
+        self._ledger = Ledger(state_dir)
+        self._wake = threading.Event()
+        self._said: set[str] = set()
+
+    def start(self, address: str) -> None:
+        """:param address: HOST:PORT of the agent."""
+        threading.Thread(target=self._watch, name="promises", daemon=True).start()
+        try:
+            link, resolved = verdicts.datagram_socket(address)
+            link.bind(resolved)
+        except OSError as error:
+            self._say(f"warning: can't answer for the verdicts of moves on UDP {address}: {error}")
+        else:
+            threading.Thread(target=self._answer, args=(link,), name="verdicts", daemon=True).start()
+
+    def wake(self) -> None:
+        """A worker has exited."""
+        self._wake.set()
+
+    def settle(self, operation: str, proposed: Verdict | None) -> Verdict | None:
+        """Write a verdict unless there is one. Returns the one that stands."""
+        if proposed is None:
+            return self._ledger.verdict(operation)
+        verdict = self._ledger.write(operation, proposed)
+        self.wake()
+        return verdict
+
+    def parked(self, operation: str) -> bool:
+        """Whether a promise of that move has not been kept yet."""
+        return any((read_json(path) or {}).get("operation") == operation for path in self._promises())
+
+    def _promises(self) -> list[Path]:
+        return list(self._state_dir.glob(f"trees/*/jobs/*/{PROMISE}"))
+
+    def _answer(self, link: socket.socket) -> None:
+        ledger = self._ledger
+        while True:
+            try:
+                question, asker = link.recvfrom(verdicts.MOST_BYTES)
+                if reply := verdicts.answer(question, ledger.key, lambda op: ledger.write(op, Verdict.ENDED)):
+                    link.sendto(reply, asker)
+            except Exception as error:
+                self._say(f"warning: a question for a verdict went unanswered: {error}")
+
+    def _watch(self) -> None:
+        while True:
+            self._wake.clear()
+            found = self._promises()
+            for path in found:
+                try:
+                    self._tend(path)
+                except Exception as error:
+                    self._say(f"warning: {path} can't be carried out yet: {error}")
+            try:
+                routes.tend()
+            except Exception as error:
+                self._say(f"warning: the routes of moved jobs can't be checked: {error}")
+            self._wake.wait(deadlines.VERDICT_TRY.total_seconds() if found else _ROUND_SECONDS)
+
+    def _tend(self, path: Path) -> None:
+        try:
+            document = json.loads(path.read_text())
+        except FileNotFoundError:
+            return
+        except ValueError:  # only a crash of the node leaves it half written
+            document = None
+        if document is None or document["worker"]["boot"] != boot_id():
+            path.unlink()
+            return
+        if lives(**document["worker"]):
+            busy = self._ledger.verdict(document["operation"]) and document["role"] == "source"
+            patience = deadlines.DISCARD if busy else deadlines.NETWORK
+            if time.monotonic() > document["due"] + patience.total_seconds():
+                os.kill(document["worker"]["pid"], signal.SIGKILL)  # it may hang; we can do the rest
+            return
+        from cw_snapshot.coordinator.node.promises import Promise, Terms  # most agents never need it
+
+        with suppress(BusyError), exclusive(path.with_name("lock"), document["job"]):
+            if (terms := read_record(path, Terms)) and not Promise(terms, self._state_dir).try_to_keep():
+                node = terms.decider["node"]
+                self._say(
+                    f"job {terms.job} stays paused here until {node} gives the verdict of {terms.operation}. "
+                    f"If that node is dead: cw-snapshot migrate {terms.job} --settle --assume-dead {node}"
+                )
+
+    def _say(self, text: str) -> None:
+        """Log it once."""
+        if text not in self._said:
+            self._said.add(text)
+            _log.warning("%s", text)

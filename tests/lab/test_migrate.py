@@ -1,0 +1,106 @@
+"""Jobs that are moved while they live compute what undisturbed ones do, and leave nothing behind."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.engine import losses
+from tests.lab.cluster import EXCHANGE, TRAINING, Cluster
+from tests.lab.conftest import undisturbed_losses
+from tests.lab.test_traffic import Talk
+
+pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(600)]
+
+TORCHRUN = (Path(sys.prefix) / "bin" / "torchrun", "--nproc-per-node", "1")
+RANKS = ("--nproc-per-node", "1")
+
+
+def assert_no_step_twice(cluster):
+    for lines in losses(cluster.out).values():
+        assert len(lines) == len(set(lines))
+
+
+def tour(training):
+    """Three in a row: away, the rank with the TCPStore, and back. Then a take, restored elsewhere."""
+    training.train("n1,n2", *TORCHRUN)
+    for source, destination in (("n2", "n3"), ("n1", "n4"), ("n3", "n2")):
+        training.wait_steps(2)
+        moved = training.migrate(source, destination)
+        assert moved["changed_bytes"] < moved["ahead_bytes"] / 2
+        assert moved["adopted_bytes"] > moved["poured_bytes"]
+        training.assert_empty(source)
+    snapshot = training.take("--max-pause", "60s")["snapshot"]
+    training.wait_steps(2)
+    assert_no_step_twice(training)
+    training.kill()
+    training.restore(snapshot, "n3,n1")
+    return training.finish()
+
+
+def test_ddp(training, undisturbed_training):
+    assert tour(training) == undisturbed_training
+
+
+def test_fsdp(training, tmp_path_factory):
+    training.program = (*TRAINING, "--fsdp")
+    assert tour(training) == undisturbed_losses(tmp_path_factory.mktemp("fsdp"), training.program)
+
+
+def test_under_a_flood_both_ways(engine, make_lab):
+    talk = Talk(engine, make_lab(nodes=3, nics=1))
+    talk.start("n1,n2")
+    for number, (source, destination) in enumerate((("n1", "n3"), ("n2", "n1"), ("n3", "n2")), 1):
+        engine.ok("migrate", "talk", "--from", source, "--to", destination, "--max-pause", "60s")
+        talk.dial(str(number))
+
+
+def test_several_at_once(engine, make_lab, tmp_path_factory):
+    cluster = Cluster(engine, make_lab(nodes=5, nics=1), EXCHANGE)
+    cluster.train("n1,n2,n3", run=("--nproc-per-node", "2"), world=6)
+    assert [(t["tree"], t["to"]) for t in cluster.migrate("n3,n1", "n4,n5")["trees"]] == [
+        (0, "n5"),
+        (2, "n4"),
+    ]
+    cluster.wait_steps(2)
+    cluster.assert_empty("n1", "n3")
+    cluster.restore(cluster.take("--stop")["snapshot"], "n3,n4")
+    assert len(cluster.migrate("n3", "n1")["trees"]) == 2, "two trees of one node"
+    assert cluster.finish() == undisturbed_losses(tmp_path_factory.mktemp("six"), EXCHANGE, 6)
+    assert_no_step_twice(cluster)
+
+
+def test_an_operator_empties_nodes(cluster, engine, undisturbed):
+    cluster.train("n1,n2", run=RANKS)
+    followers = [
+        engine.other_process(
+            [sys.executable, "-m", "cw_snapshot.cli", *words],
+            env=engine.environment,
+            stdout=subprocess.DEVNULL,
+        )
+        for words in (("wait", "train"), ("logs", "-f", "train"))
+    ]
+    plan = engine.ok("migrate", "train", "--from", "n2", "--plan", "--json").json
+    assert plan["trees"][0]["to"] == "n3"
+    assert plan["changing_bytes"] < plan["bytes"] / 2
+    refused = engine.run("migrate", "train", "--from", "n2", "--plan", "--max-pause", "10ms", "--json")
+    assert (refused.code, refused.json["code"]) == (3, "move-refused")
+    cluster.assert_empty("n3")
+
+    engine.ok("migrate", "train", "--from", "n1", "--from", "n2", "--max-pause", "60s")
+    cluster.assert_empty("n1", "n2")
+    (job,) = engine.ok("ps", "--json").json["cluster_jobs"]
+    assert (job["nodes"], job["state"], job["incarnation"]) == (["n3", "n4"], "running", 0)
+    (recorded,) = engine.ok("status", "--json").json["operations"]
+    assert (recorded["kind"], recorded["standing"]) == ("migrate", "ok")
+    assert engine.run("migrate", "train", "--from", "n3", "--json").json["code"] == "no-spare"
+
+    cluster.migrate("n3", "n2")
+    cluster.wait_steps(8)
+    assert [follower.poll() for follower in followers] == [None, None]
+    assert cluster.finish() == undisturbed
+    assert [follower.wait(60) for follower in followers] == [0, 0]
+    cluster.assert_empty("n1", "n2", "n3", "n4")
