@@ -98,8 +98,8 @@ class PageSet:
     exclusive: bool = False
     """No other process shares them, so the faster call, which would unshare them, may read them (see
     :mod:`..kernel.vm_io`)."""
-    drop_zeros: bool = False
-    """The destination has zeros there already."""
+    zeros: list[Numbers] | None = None
+    """If the destination has zeros there already: collects the pages of zeros, which are not sent."""
 
     @property
     def bytes(self) -> int:
@@ -113,11 +113,12 @@ class PageSet:
     def _pack(self, addresses: Numbers, count: Callable[[int, int], None], buffer: memoryview) -> int:
         room, runs = page_room(buffer, len(addresses)), runs_of(addresses)
         self._read(runs, room)
-        if self.drop_zeros:
+        if self.zeros is not None:
             pages = np.frombuffer(room, np.uint64).reshape(len(addresses), -1)
             used = pages[:, 0] != 0
             used[~used] = pages[~used].any(axis=1)
             if not used.all():
+                self.zeros.append(addresses[~used])
                 addresses = addresses[used]
                 pages[: len(addresses)], runs = pages[used], runs_of(addresses)
         count(len(room), len(addresses) * PAGE_SIZE)

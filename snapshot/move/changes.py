@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 import time
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -39,7 +40,7 @@ class Round:
     code: list[PageSet] = field(default_factory=list)
     """To be read after the dump: criu patches system calls into the job's code for a moment
     (compel/src/lib/infect.c, compel_execute_syscall)."""
-    shares: list[tuple[int, int, Runs]] = field(default_factory=list)
+    shares: list[tuple[int, int, Numbers]] = field(default_factory=list)
     """A process, its ancestor, and the pages that it takes from the ancestor's pre-copy; parents first."""
     runs: dict[int, Runs] = field(default_factory=dict)
     """All pages of each process."""
@@ -47,11 +48,6 @@ class Round:
     @property
     def bytes(self) -> int:
         return sum(pages.bytes for pages in (*self.pages, *self.code))
-
-    def shares_message(self, kind: Kind) -> Message:
-        return Message(
-            kind, [share[:2] for share in self.shares], [pack_runs(share[2]) for share in self.shares]
-        )
 
     def runs_message(self) -> Message:
         return Message(Kind.RUNS, [*self.runs], [pack_runs(runs) for runs in self.runs.values()])
@@ -65,6 +61,7 @@ class Baseline:
 
     def __init__(self, shadows: Mapping[int, int]) -> None:
         self._shadows = shadows
+        self._zeros: dict[int, list[Numbers]] = defaultdict(list)
         self._pagemaps: dict[int, Pagemap] = {}
         """Kept open: they refer to the shadows even if their pids are reused."""
 
@@ -89,7 +86,7 @@ class Baseline:
                 raise ShadowDiedError(pid=ns_pid) from error
             own = addresses[~self._share(found, ns_pid, parents[ns_pid], addresses, frames)]
             anonymous = within(own, layout.anonymous)
-            found.pages.append(PageSet(shadow, ns_pid, own[anonymous], drop_zeros=True))
+            found.pages.append(PageSet(shadow, ns_pid, own[anonymous], zeros=self._zeros[ns_pid]))
             found.pages.append(PageSet(shadow, ns_pid, own[~anonymous]))
         return found
 
@@ -118,6 +115,17 @@ class Baseline:
         found.pages.append(PageSet(pid, ns_pid, addresses[~code & exclusive], exclusive=True))
         found.pages.append(PageSet(pid, ns_pid, addresses[~code & ~exclusive]))
 
+    def shares_message(self, found: Round, kind: Kind) -> Message:
+        """Call it once the pre-copy's pages are sent. Zeros that were left out need no sharing."""
+        parts = []
+        for ns_pid, ancestor, addresses in found.shares:
+            zero = within(
+                addresses, runs_of(np.sort(np.concatenate([addresses[:0], *self._zeros[ancestor]])))
+            )
+            self._zeros[ns_pid].append(addresses[zero])
+            parts.append(pack_runs(runs_of(addresses[~zero])))
+        return Message(kind, [share[:2] for share in found.shares], parts)
+
     def _same(self, ns_pid: int, addresses: Numbers, frames: Numbers) -> npt.NDArray[np.bool_]:
         try:
             theirs = self._pagemaps[ns_pid].shared_frames(addresses)
@@ -132,7 +140,7 @@ class Baseline:
         if ancestor in self._pagemaps:
             same = self._same(ancestor, addresses, frames)
             if np.count_nonzero(same) >= LEAST_PAGES:
-                found.shares.append((ns_pid, ancestor, runs_of(addresses[same])))
+                found.shares.append((ns_pid, ancestor, addresses[same]))
                 return same
         return np.zeros(len(addresses), bool)
 

@@ -140,7 +140,7 @@ class Departure:
             self._tell(first.cargo().to_message(Kind.FIRST_SKELETON))
             found = self._baseline.everything(first.parents())
             self._send(found.pages, "ahead_bytes", progress)
-            self._tell(found.shares_message(Kind.FIRST_SHARES))
+            self._tell(self._baseline.shares_message(found, Kind.FIRST_SHARES))
 
     def changed_bytes(self) -> int:
         """The bytes of pages that a pause would have to send now."""
@@ -215,7 +215,7 @@ class Departure:
         for member in tree.living:
             self._baseline.add_changes(found, tree, member, layouts[member.ns_pid])
         if found.shares:  # before any page overwrites the pre-copy that they refer to
-            self._tell(found.shares_message(Kind.LAST_SHARES))
+            self._tell(self._baseline.shares_message(found, Kind.LAST_SHARES))
         return found
 
     def _finish_flow(self, begun: Future[None]) -> None:

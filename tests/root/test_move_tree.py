@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import secrets
 import shutil
@@ -15,13 +16,13 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.guard import TreeBusyError
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.move.arrival import check
 from cw_snapshot.snapshot.move.bystander import Bystander
 from cw_snapshot.snapshot.move.departure import CopyLostError
 from cw_snapshot.snapshot.network.addresses import AddressMap
+from tests.criu_variants import Variant, criu_of
 from tests.engine import alive, eventually
 from tests.mover import LIMITS, Job, Move, on
 
@@ -31,9 +32,9 @@ MIB = 1 << 20
 
 
 @pytest.fixture
-def job() -> Iterator[Job]:
+def job(criu_variant: Variant) -> Iterator[Job]:
     with tempfile.TemporaryDirectory() as folder, ExitStack() as cleanup:  # short enough for a socket
-        started = Job(Path(folder), [sys.executable, "-S", str(MOVER)], find_criu(), cleanup)
+        started = Job(Path(folder), [sys.executable, "-S", str(MOVER)], criu_of(criu_variant), cleanup)
         assert started.ask("talk").endswith("[])\n")
         yield started
 
@@ -46,8 +47,9 @@ def observe(job: Job) -> object:
     return job.ask("digest"), job.ask("talk"), sorted(job.folder.iterdir()), job.tables()
 
 
+@pytest.mark.every_criu("criu4.2")
 def test_every_byte_moves_away_and_back(job: Job) -> None:
-    for away in (True, False):
+    for _ in range(2):
         move = Move(job)
         move.ahead()
         job.ask("change")
@@ -61,8 +63,8 @@ def test_every_byte_moves_away_and_back(job: Job) -> None:
         stats = move.departure.stats
         assert 3 * MIB < stats["changed_bytes"] < 24 * MIB, "the new child's ballast is not sent again"
         assert abs(stats["changed_bytes"] - expected) < 2 * MIB
-        if away:
-            assert 32 * MIB < stats["ahead_bytes"] < 64 * MIB, "no zeros, and shared pages once"
+        assert move.arrival.stats["poured_bytes"] < 32 * MIB
+        assert 32 * MIB < stats["ahead_bytes"] < 64 * MIB, "no zeros, and shared pages once"
 
 
 def test_the_source_resumes_while_the_destination_still_exists(job: Job) -> None:
@@ -92,6 +94,26 @@ def test_an_abort_does_not_wait_for_a_dead_link(job: Job) -> None:
     move.skeleton()
     move.abort()
     assert observe(job) == before and not shadows(job)
+
+
+def test_the_guards_undo_a_move_whose_workers_die(job: Job) -> None:
+    before = observe(job)
+
+    def work() -> None:
+        move = Move(job)
+        move.ahead()
+        move.skeleton()
+        with on(job.there):
+            move.arrival.rebuild()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    worker = multiprocessing.get_context("fork").Process(target=work)
+    worker.start()
+    worker.join()
+    assert worker.exitcode == -signal.SIGKILL
+    eventually("nothing is left", lambda: not job.tables() and not shadows(job))
+    shutil.rmtree(job.folder / "door.cw-arriving")
+    assert observe(job) == before
 
 
 def test_a_dead_shadow_calls_the_move_off(job: Job) -> None:
