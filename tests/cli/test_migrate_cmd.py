@@ -8,7 +8,7 @@ from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJ
 
 
 @pytest.fixture(autouse=True)
-def job(state):
+def job(state, ended_job):
     ClusterJobs(state).save(ClusterJob("train", 0, ["n1", "n2"], ["x"], "2026-01-01T00:00:00+00:00"))
 
 

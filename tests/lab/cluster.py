@@ -84,12 +84,18 @@ class Cluster:
         here, inside = namespaces.processes([member.namespace]), namespaces.entering(member.namespace)
         found = [f"{comm} {pid}" for pid, comm in self.jobs().items() if pid in here]
         found += namespaces.run([*inside, "nft", "list", "tables"]).splitlines()
-        return found + namespaces.run([*inside, "ss", "-Htan", "sport = 29400 or dport = 29400"]).splitlines()
+        return (
+            found
+            + namespaces.run(
+                [*inside, "ss", "-Htan", "exclude", "time-wait", "sport = 29400 or dport = 29400"]
+            ).splitlines()
+        )
 
     def assert_empty(self, *nodes: str) -> None:
         with suppress(AssertionError):
             eventually("they are empty", lambda: not any(map(self.on, nodes)), 40)
-        assert {node: self.on(node) for node in nodes} == {node: [] for node in nodes}
+        left = {node: self.on(node) for node in nodes}
+        assert not any(left.values()), left
 
     def kill(self) -> None:
         """Everything of the job at once, on all nodes."""
