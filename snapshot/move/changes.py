@@ -90,6 +90,10 @@ class Baseline:
             found.pages.append(PageSet(shadow, ns_pid, own[~anonymous]))
         return found
 
+    def covers(self, tree: Tree) -> bool:
+        """Whether the pre-copy knows every pid of the tree."""
+        return all(member.ns_pid in self._pagemaps for member in tree.living)
+
     def add_changes(self, found: Round, tree: Tree, member: Member, layout: Layout) -> None:
         """Add what the destination lacks of one process.
 

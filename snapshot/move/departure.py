@@ -168,7 +168,8 @@ class Departure:
             self._last.dump(self._start_flow)
             self._flow = _begin(partial(self._finish_flow, self._flow))
             cargo, sockets = self._last.cargo(self._await(self._layouts), self._first.records)
-            self._await(self._changes)  # the destination needs the shares first
+            if not self._baseline.covers(self._last.tree):
+                self._await(self._changes)  # the destination needs the new processes' shares first
             self._await(_begin(partial(self._tell, cargo.to_message(Kind.LAST_SKELETON))))
         return sockets
 

@@ -123,6 +123,7 @@ def test_a_dead_shadow_calls_the_move_off(job: Job) -> None:
     eventually("it is dead", lambda: not alive(shadow))
     with pytest.raises(CopyLostError):
         move.skeleton()
+        move.departure.drain()
     move.abort()
     assert observe(job) == before
 
