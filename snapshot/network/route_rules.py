@@ -76,10 +76,10 @@ class _Family:
             chains["fence"].append(f"{self._incoming('tcp')} {listed} drop")
         self._connections("tcp", "conns")  # criu_cow_c/connections.h knows this name
         self._connections("udp", "datagrams")
+        self._redirects()
         if aliases := [alias for alias in record.aliases if self._has(alias.to)]:
             self._leave("aliases", f"{ip} daddr . udp dport", {(a.address, a.port): a.to for a in aliases})
             self._arrive("aliases", f"{ip} saddr . udp sport", (((a.to, a.port), a.address) for a in aliases))
-        self._redirects()
 
     def _has(self, address: str) -> bool:
         return (":" in address) == (self._version == 6)
@@ -122,6 +122,9 @@ class _Family:
             self._chains["arrive"].append(f"{rewrite} {listed} {also} {_CLEAR} | {_DONE} accept")
             self._chains.setdefault("arrived", [])
         if late:
+            # Conntrack would cache a checksum that nft then gets wrong for IPv6, and UDP trusts the cache
+            # (net/ipv6/ip6_checksum.c, udp6_csum_init).
+            also = "notrack" if self._version == 6 else also
             listed = self._declare(f"{name}_ours", dict.fromkeys(late, ""))
             self._chains["arrive"].append(f"{key} {listed} {also} {_CLEAR} | {_LATE} accept")
             listed = self._declare(f"{name}_late", late)
@@ -130,6 +133,11 @@ class _Family:
     def _redirects(self) -> None:
         record = self._record
         redirects = [each for each in record.redirects if self._has(each.to)]
+        # On loopback a packet is tracked only as it leaves, so NAT can't be undone on top of an alias.
+        local = {alias[:3]: alias.to for alias in record.aliases if alias.to in record.here}
+        if direct := ", ".join(sorted({r.address for r in redirects if (r.kind, r.to, r.port) in local})):
+            redirects = [r._replace(to=local.get((r.kind, r.to, r.port), r.to)) for r in redirects]
+            self._chains["arrive"].append(f'iifname "lo" ct original {self._ip} daddr {{ {direct} }} accept')
         # Aliases need connection tracking too: it reassembles fragments, which have no ports.
         old = {each.address for each in (*redirects, *record.aliases)} | set(record.retired)
         if dialled := sorted(filter(self._has, old)):
