@@ -76,10 +76,12 @@ class Placement:
         """
         aliases = {tuple(alias[:3]): alias[3] for alias in job.get("aliases", ())}
         ports = [(k, a, p, aliases.get((k, to, p), to)) for k, a, p, to in job.get("redirects", ())]
+        used = {address for tree in self.trees for address in tree.own.values()}
         found = []
         for kind, address, port, then in (*ports, *job.get("aliases", ())):
             now = self.endpoints.get(f"{then}:{port}") or self.peers.get(then)
-            if now not in (None, address):
+            # Restored UDP sockets are connected to real addresses, and NAT can't tell them from new ones.
+            if now not in (None, address) and (kind == "tcp" or address not in used):
                 found.append([kind, address, port, now])
         return replace(self, redirects=found)
 
