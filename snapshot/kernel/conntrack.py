@@ -15,7 +15,7 @@ import os
 import socket
 import struct
 import threading
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
@@ -33,7 +33,8 @@ _HEADER = struct.Struct("=IHHIIB3x")
 _ERROR_CODE = struct.Struct("=16xi")
 _ATTRIBUTE = struct.Struct("=HH")
 _ERROR, _GET, _DELETE = 2, 0x101, 0x102
-_REQUEST_WITH_ACK = 5
+_REQUEST_WITH_ACK, _REQUEST_ALL = 5, 0x301
+_DONE = 3
 _NESTED = 0x8000
 _ORIGINAL, _REPLY = 1, 2
 _ADDRESSES, _PORTS = 1, 2
@@ -67,6 +68,39 @@ def forget(connections: Iterable[Ends]) -> None:
     for ends in connections:
         _ask(_DELETE, socket.IPPROTO_TCP, ends)
         _ask(_DELETE, socket.IPPROTO_TCP, reverse(ends))
+
+
+def forget_datagrams(ports: Collection[tuple[str, int]]) -> None:
+    """Forget UDP flows with an end at one of these addresses and ports: new NAT rules skip tracked flows.
+
+    :raises ConntrackError: one is still tracked.
+    """
+    if not ports or _tracked() == 0:
+        return
+    try:
+        found = [
+            _ends(t)
+            for t in _tuples()
+            if attributes(attributes(t)[_PORTS])[_PROTOCOL][0] == socket.IPPROTO_UDP
+        ]
+    except OSError as error:
+        raise ConntrackError(error.strerror) from error
+    for ends in found:
+        if (str(ends[0]), ends[1]) in ports or (str(ends[2]), ends[3]) in ports:
+            _ask(_DELETE, socket.IPPROTO_UDP, ends)
+
+
+def _tuples() -> Iterator[bytes]:
+    """The original direction of everything that is tracked."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, nft.NETLINK_NETFILTER) as sock:
+        sock.send(_HEADER.pack(_HEADER.size, _GET, _REQUEST_ALL, 0, 0, socket.AF_UNSPEC))
+        data = b""
+        while data := data or sock.recv(1 << 16):
+            length, kind, *_ = _HEADER.unpack_from(data)
+            if kind in (_DONE, _ERROR):
+                return
+            yield attributes(data[_HEADER.size : length])[_ORIGINAL]
+            data = data[length:]
 
 
 def answers(protocol: int, packets: Ends) -> Ends:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.kernel import nft
+from cw_snapshot.snapshot.kernel import conntrack, nft
 from cw_snapshot.snapshot.network.route_records import Redirect
 
 VIEW_CHAINS = {
@@ -108,11 +108,12 @@ def jobs_with_tables() -> list[str]:
 def install(name: str, leads: Mapping[str, str]) -> None:
     """Create the table in our network namespace, atomically replacing one from an earlier restore.
 
-    :raises TranslationFailedError: it was not made; nothing changed.
+    :raises TranslationFailedError: it was not made, or does not apply to all UDP flows.
     """
     try:
         nft.apply(rules(name, leads))
-    except nft.NftError as error:
+        conntrack.forget_datagrams({(w[1], int(w[2])) for w in map(str.split, leads) if w[0] == "udp"})
+    except (nft.NftError, conntrack.ConntrackError) as error:
         raise TranslationFailedError(why=error) from error
 
 

@@ -1,0 +1,112 @@
+"""Every kind of socket keeps working through moves, takes and restores, and nothing is left."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.lab import namespaces
+from tests.engine import eventually
+from tests.lab.cluster import Cluster
+from tests.lab.conftest import Losses
+
+pytestmark = pytest.mark.lab
+
+
+class Mesh:
+    """tests/jobs/mesh.py on some nodes."""
+
+    def __init__(self, cluster: Cluster, *nodes: str) -> None:
+        self.cluster, self._ranks, self._round = cluster, len(nodes), 0
+        self._nodes = {node.name: node for node in cluster.lab.plan.members}
+        cluster.out.mkdir()
+        pairs = [f"{nic.ipv4.ip},{nic.ipv6.ip}" for nic in (self._nodes[node].nics[0] for node in nodes)]
+        command = [sys.executable, "-u", Path(__file__).parents[1] / "jobs" / "mesh.py", cluster.out, *pairs]
+        cluster.engine.ok("run", "--job-id", "train", "--nodes", ",".join(nodes), "--", *command)
+        self.talks()  # everybody listens
+        self.talks()
+
+    def talks(self) -> None:
+        """Old connections, new ones and datagrams all reach the right rank."""
+        out, turn = self.cluster.out, self._round
+        (out / f"round-{turn}").touch()
+        try:
+            eventually(f"round {turn}", lambda: len(list(out.glob(f"done-{turn}-*"))) == self._ranks, 90)
+        except AssertionError as error:
+            raise AssertionError("\n".join([str(error), *self.cluster.logs()])) from error
+        self._round += 1
+
+    def move(self, sources: str, destinations: str) -> None:
+        self.cluster.engine.ok(
+            "migrate", "train", "--from", sources, "--to", destinations, "--max-pause", "60s"
+        )
+        self.talks()
+
+    def take_and_restore(self, nodes: str) -> None:
+        taken = self.cluster.take("--stop", "--max-pause", "60s")
+        assert "tcp-outside" not in str(taken)
+        self.cluster.restore("latest:train", nodes)
+        self.talks()
+
+    def nft(self, node: str, command: str) -> str:
+        return namespaces.ip("netns", "exec", self._nodes[node].namespace, "nft", command)
+
+    def tables(self, *nodes: str) -> int:
+        return sum(self.nft(node, "list tables").count("cw-routes") for node in nodes or self._nodes)
+
+    def holders(self) -> list[int]:
+        return [pid for pid, comm in self.cluster.jobs().items() if comm == "cw-routes"]
+
+    def signal_agents(self, number: int) -> None:
+        for node in self._nodes:
+            os.kill(int((self.cluster.lab.folder / "nodes" / node / "agent.pid").read_text()), number)
+
+
+def test_a_rolling_patch_in_which_one_address_means_two_trees(cluster: Cluster) -> None:
+    mesh = Mesh(cluster, "n1", "n2", "n4")
+    mesh.move("n2", "n3")
+    mesh.move("n4", "n2")
+    mesh.move("n3", "n4")
+    mesh.take_and_restore("n1,n2,n3")
+
+
+def test_two_trees_away_and_back(cluster: Cluster) -> None:
+    mesh = Mesh(cluster, "n1", "n2")
+    mesh.move("n1,n2", "n3,n4")
+    mesh.move("n3,n4", "n1,n2")
+    eventually("nothing is left", lambda: not mesh.tables() and not mesh.holders(), 30)
+
+
+def test_a_restored_job_moves_on_and_back_to_its_first_node(cluster: Cluster) -> None:
+    mesh = Mesh(cluster, "n1", "n2")
+    mesh.take_and_restore("n1,n3")
+    mesh.move("n3", "n4")
+    mesh.move("n4", "n2")
+
+
+def test_trees_that_share_a_node(cluster: Cluster, undisturbed: Losses) -> None:
+    cluster.train("n1,n2", run=("--nproc-per-node", "1"))
+    cluster.take("--stop", "--max-pause", "60s")
+    cluster.restore("latest:train", "n3")
+    cluster.engine.ok("migrate", "train", "--from", "n3", "--to", "n1", "--max-pause", "60s")
+    assert cluster.finish() == undisturbed
+
+
+def test_translation_survives_a_flush_and_its_holder_and_ends_with_the_job(cluster: Cluster) -> None:
+    mesh = Mesh(cluster, "n1", "n2")
+    mesh.move("n2", "n3")
+    mesh.nft("n1", "flush ruleset")
+    mesh.talks()
+    eventually("the agent has mended the table", lambda: mesh.tables("n1") == 2, 30)
+    killed = mesh.holders()
+    for pid in killed:
+        os.kill(pid, signal.SIGKILL)
+    mesh.talks()
+    eventually("new holders", lambda: len({*mesh.holders()} - {*killed}) == 2 and mesh.tables() == 4, 30)
+    mesh.signal_agents(signal.SIGKILL)
+    cluster.kill()
+    eventually("nothing is left", lambda: not mesh.tables() and not mesh.holders(), 30)
