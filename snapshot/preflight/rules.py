@@ -73,6 +73,7 @@ def inspect(
     findings += [finding for one in facts for finding in _about_process(one, criu)]
     findings += surroundings.findings(tree)
     findings += _about_orphans(tree)
+    findings += _about_daemons(tree)
     findings += socket_findings.findings(tree, facts)
     findings += terminals.findings(facts)
     findings += headroom.findings(tree, job, goes_on=goes_on)
@@ -261,6 +262,26 @@ def _about_main_threads(tree: Tree) -> Iterator[Finding]:
                     f"pid {member.pid} ({stat.comm})",
                     "kill the process, or don't call pthread_exit() from main()",
                 )
+
+
+def _about_daemons(tree: Tree) -> Iterator[Finding]:
+    """criu lets a helper fork the root's children that are in somebody else's session, and expects the root
+    to inherit them as init would (criu/pstree.c, prepare_pstree_ids). They end up below cw-init instead."""
+    stats = {}
+    for member in tree.living:
+        with suppress(ProcessGoneError):
+            stats[member.pid] = procfs.read_stat(member.pid)
+    if tree.root.ns_pid == 1 or (root := stats.get(tree.root.pid)) is None:
+        return
+    for stat in stats.values():
+        if stat.ppid == root.pid and stat.session not in (root.session, stat.pid):
+            yield _refuse(
+                "adopted-daemon",
+                "the job's root has adopted a process of another session, which criu dumps but can't "
+                "restore into the tree",
+                f"pid {stat.pid} ({stat.comm}) in session {stat.session}",
+                "wait for it to exit, or start it in the foreground",
+            )
 
 
 def _about_orphans(tree: Tree) -> Iterator[Finding]:
