@@ -78,10 +78,11 @@ class Fetcher:
         on_damage: Callable[[ChunkDamagedError], None] | None = None,
         *,
         stored: Bytes | None = None,
+        into: NDArray[np.uint8] | None = None,
     ) -> Iterator[Chunks]:
         """Every chunk of `read`, in batches. Each chunk returned has the right hash.
 
-        The next batch reuses the memory.
+        The next batch reuses the memory, unless `into` gives room for all of them.
 
         :param on_damage: called for a damaged chunk, which is left out unless there is another copy; without
             it the damage is raised if there is none.
@@ -95,19 +96,22 @@ class Fetcher:
             fits = int(np.searchsorted(ends, before + BATCH_BYTES, side="right"))
             last = max(first + 1, read.first + fits)
             bounds = [0, *(ends[first - read.first : last - read.first] - before).tolist()]
-            faults = self._open(data, read.offset, slice(first, last), pack, bounds)
+            if into is None:
+                self._chunks = _at_least(self._chunks, bounds[-1])
+            chunks = self._chunks.data if into is None else into.data[before:]
+            faults = self._open(data, read.offset, slice(first, last), pack, chunks=chunks, bounds=bounds)
             for row in sorted(faults):
                 name, chunk = pack_name(self._index.packs[read.pack]), id_hex(self._table.ids[row])
                 damage = ChunkDamagedError(name=name, chunk=chunk, what=faults[row])
                 begin, end = bounds[row - first], bounds[row - first + 1]
-                if self._others and self._copy(row, self._chunks.data[begin:end]):
+                if self._others and self._copy(row, chunks[begin:end]):
                     del faults[row]
                 elif on_damage is None:
                     raise damage
                 if on_damage is not None:
                     on_damage(damage)
             places = zip(range(first, last), bounds[:-1], bounds[1:], strict=True)
-            yield Chunks(self._chunks.data, [place for place in places if place[0] not in faults])
+            yield Chunks(chunks, [place for place in places if place[0] not in faults])
             first, before = last, before + bounds[-1]
 
     def _copy(self, row: int, place: memoryview) -> bool:
@@ -127,9 +131,16 @@ class Fetcher:
         return False
 
     def _open(
-        self, data: memoryview, begin: int, rows: slice, pack: PackSealer, bounds: list[int]
+        self,
+        data: memoryview,
+        begin: int,
+        rows: slice,
+        pack: PackSealer,
+        *,
+        chunks: memoryview,
+        bounds: list[int],
     ) -> dict[int, str]:
-        """Decode the chunks of `rows` into our buffer at `bounds`. Returns errors by row.
+        """Decode the chunks of `rows` into `chunks` at `bounds`. Returns errors by row.
 
         :param data: the pack's bytes, starting at `begin`.
         """
@@ -145,10 +156,9 @@ class Fetcher:
             stored = stored - np.uint32(pack.overhead)
             at = np.cumsum(stored, dtype=np.uint32) - stored
             data = self._opened.data
-        self._chunks = _at_least(self._chunks, bounds[-1])
         frames = Frames(data, at, stored, table.codec[rows], table.raw[rows])
-        faults = self._decompressor.decompress(frames, self._chunks.data[: bounds[-1]]) | faults
-        chunks, expected = self._chunks.data, table.ids[rows].tobytes()
+        faults = self._decompressor.decompress(frames, chunks[: bounds[-1]]) | faults
+        expected = table.ids[rows].tobytes()
         ids = [chunk_id(chunks[first:last], self._key) for first, last in pairwise(bounds)]
         if b"".join(ids) != expected:
             for number, found in enumerate(ids):

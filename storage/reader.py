@@ -20,6 +20,7 @@ from cw_snapshot.storage.errors import (
     StreamMissingError,
 )
 from cw_snapshot.storage.fetch import Chunks, Fetcher, read_stored
+from cw_snapshot.storage.head_start import HeadStart
 from cw_snapshot.storage.index import ChunkIndex
 from cw_snapshot.storage.interfaces import PageSink, Piece
 from cw_snapshot.storage.manifest import (
@@ -144,6 +145,15 @@ class TreeReader:
         index = self._load_index()
         return index, self._locate([stream.extents for stream in self._manifest.streams.values()], index)
 
+    def head_start(self, names: Sequence[str], *, threads: int, memory: int) -> HeadStart:
+        """Begin to decode up to `memory` bytes for a later :meth:`pour` of exactly these streams.
+
+        :raises IntegrityError: a chunk is missing.
+        """
+        index = self._load_index()
+        table = self._locate([self._stream(name).extents for name in names], index)
+        return HeadStart(self._repository, index, table, threads=threads, memory=memory)
+
     def pour(
         self,
         sinks: Mapping[str, PageSink],
@@ -152,6 +162,7 @@ class TreeReader:
         progress: Progress | None = None,
         worker_init: Callable[[], None] | None = None,
         limits: ReadLimits | None = None,
+        head_start: HeadStart | None = None,
     ) -> None:
         """Deliver all pages of the streams named in `sinks`.
 
@@ -172,7 +183,9 @@ class TreeReader:
         deliveries = plan_deliveries(streams, table, len(self._manifest.chunks))
         zeros = zero_runs(streams)
         tasks: list[_Task] = [zeros[at : at + _ZERO_BATCH] for at in range(0, len(zeros), _ZERO_BATCH)]
-        tasks += plan_reads(table, limits or ReadLimits())
+        decoded = head_start.take(table) if head_start else {}
+        # Decoded reads go first, so that their memory is free before the sinks need all of theirs.
+        tasks += sorted(plan_reads(table, limits or ReadLimits()), key=lambda read: read not in decoded)
         total = sum(int(extents["pages"].sum(dtype=np.uint64)) for extents in streams) * PAGE_SIZE
         meter = Meter(progress, total)
         monitor = Monitor()
@@ -180,7 +193,9 @@ class TreeReader:
         repository = self._repository
 
         def fetch(task: _Task) -> tuple[_Task, Bytes]:
-            return task, b"" if isinstance(task, list) else read_stored(backend, index, task)
+            return task, b"" if isinstance(task, list) or task in decoded else read_stored(
+                backend, index, task
+            )
 
         def worker() -> Callable[[tuple[_Task, Bytes]], None]:
             fetcher = Fetcher(backend, index, table, repository.config.key, repository.sealer)
@@ -193,7 +208,7 @@ class TreeReader:
                     meter.add(sum(run.nbytes for run in task))
                     return
                 done = 0
-                for found in fetcher.batches(task, stored=stored):
+                for found in decoded.pop(task, None) or fetcher.batches(task, stored=stored):
                     for number, pieces in plan_writes(found, deliveries).items():
                         targets[number].write(pieces)
                         done += sum(len(data) for _, data in pieces)

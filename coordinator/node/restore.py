@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -32,12 +32,17 @@ from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.rules import Act
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.gpu_restore import restorer
+from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.memory.family_staging import is_worth_staging
 from cw_snapshot.snapshot.network import old_addresses
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.privileges import uids_of
 from cw_snapshot.snapshot.restore import NodeRestore
+from cw_snapshot.storage.head_start import HeadStart
 from cw_snapshot.storage.reader import TreeReader
+
+_MEMORY_PARTS = 4
+"""Pages that are decoded early may use the available memory divided by this."""
 
 
 class RestoredTreeEndedError(CwError):
@@ -60,6 +65,7 @@ class RestoreWork(Work):
         self._record = order.record
         self._node: NodeRestore | None = None
         self._reader: TreeReader | None = None
+        self._head_start: HeadStart | None = None
         self._own: Path | None = None
         self._saved: JobRecord | None = None
         self._log = Path()
@@ -114,6 +120,8 @@ class RestoreWork(Work):
             addresses=AddressMap(new.own, new.peers, new.endpoints) if new else None,
         )
         self._node, self._reader = node, reader
+        if not order.plan_only and self._settings.threads > 1:
+            self._decode_early(reader)
         findings, decisions = node.plan(order.files, order.redirect_to)
         reader.check()  # before a file of the job is changed
         return {
@@ -122,6 +130,15 @@ class RestoreWork(Work):
             "findings": [finding.to_json() for finding in findings],
             "files": [d.to_json() for d in decisions if d.act is not Act.USE],
         }
+
+    def _decode_early(self, reader: TreeReader) -> None:
+        """Everything before PAGES mostly keeps one core busy; the others can decode meanwhile."""
+        room = min(group.headroom for group in cgroups.memory_of([os.getpid()])) // _MEMORY_PARTS
+        self._head_start = reader.head_start(
+            [name for name in reader.streams if name.startswith("pages/")],
+            threads=self._settings.threads - 1,
+            memory=min(room, self._settings.limit_memory or room),
+        )
 
     def _fetch(self) -> Facts:
         node, reader = self._restoring
@@ -139,7 +156,8 @@ class RestoreWork(Work):
 
         node.prepare(pour, self._order.redirect_to, self._order.snapshot)
         if families:
-            with node.family_sinks(families) as sinks:
+            alone = self._head_start.paused() if self._head_start else nullcontext()
+            with node.family_sinks(families) as sinks, alone:
                 reader.pour(sinks, threads=self._settings.threads)
         return {}
 
@@ -159,7 +177,9 @@ class RestoreWork(Work):
             poured = total
             self._place.progress(done, total)
 
-        reader.pour(node.sinks(), threads=self._settings.threads, progress=progress)
+        reader.pour(
+            node.sinks(), threads=self._settings.threads, progress=progress, head_start=self._head_start
+        )
         node.fill()
         self.stopped_since = time.monotonic()  # time spent pouring does not count
         return {"poured_bytes": poured}
@@ -223,6 +243,8 @@ class RestoreWork(Work):
     def undo(self, error: BaseException | None = None) -> None:
         """Kill the half-restored tree."""
         self.stopped_since = None
+        if self._head_start is not None:
+            self._head_start.cancel()
         if self._node is not None:
             self._place.keep_log(self._node.log, error)
             if isinstance(error, CwError):
