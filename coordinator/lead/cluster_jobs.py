@@ -200,8 +200,12 @@ def end(
     _refuse_if_restored(job, answers)
     for node, answer in answers.items():
         trees += [(tree, node) for tree in _running_trees(answer) if (tree, node) not in trees]
-    with cluster.connect([node for _, node in trees]) as clients:
-        ends = ask_all({(t, n): partial(clients[n].end, job, t, grace) for t, n in trees})
+    reached = cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
+    ends: dict[tuple[int, str], wire.JobFacts | CwError] = {}
+    while left := [each for each in trees if each not in ends]:
+        with cluster.connect([node for _, node in left]) as clients:
+            ends |= ask_all({(t, n): partial(clients[n].end, job, t, grace) for t, n in left})
+        trees += _moved_away(job, ends, reached)
     silent = {node: end for (_, node), end in ends.items() if isinstance(end, NodeUnreachableError)}
     if silent:
         ended = dict.fromkeys(node for _, node in trees if node not in silent)
@@ -212,6 +216,22 @@ def end(
             evidence=[error.message for error in silent.values()],
         )
     return [(node, facts) for (_, node), facts in answers_of(ends).items()]
+
+
+def _moved_away(
+    job: str, ends: Mapping[tuple[int, str], wire.JobFacts | CwError], cluster: Cluster
+) -> list[tuple[int, str]]:
+    """Trees that a move took elsewhere during their grace time, with their new nodes."""
+    ended = {(t, facts.incarnation) for (t, _), facts in ends.items() if not isinstance(facts, CwError)}
+    answers = ask_everybody(job, cluster, ())
+    others = [(t, n) for n, answer in answers.items() for t in _running_trees(answer) if (t, n) not in ends]
+    with cluster.connect([node for _, node in others]) as clients:
+        found = ask_all({(t, n): partial(clients[n].job, job, t) for t, n in others})
+    return [
+        (t, n)
+        for (t, n), facts in found.items()
+        if not isinstance(facts, CwError) and (t, facts.incarnation) in ended
+    ]
 
 
 def job_addresses(node: str, facts: wire.NodeFacts, interface: str | None) -> tuple[str, list[str]]:

@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.lead.agent_site import AgentSite
 from cw_snapshot.coordinator.lead.cluster_jobs import ask_everybody, job_addresses, trees_of
 from cw_snapshot.coordinator.lead.conduct import Conductor
 from cw_snapshot.coordinator.lead.move_plan import TREE_FIELDS, MoveReport, MoveRequest, choose_spares
-from cw_snapshot.coordinator.lead.move_verdict import Settled, settle
+from cw_snapshot.coordinator.lead.move_verdict import Settled, located, settle
 from cw_snapshot.coordinator.lead.placement import member_names
 from cw_snapshot.coordinator.lead.rerouting import Rerouting
 from cw_snapshot.coordinator.lead.site import Progress
@@ -40,12 +40,30 @@ class MoveUnfinishedError(CwError):
 
 
 class MovedTreeLostError(CwError):
-    """Job {job} has moved, but no longer runs on {nodes}.
+    """Job {job} {state}, but no longer runs on {nodes}.
 
     Fix: see `cw-snapshot logs {job}`; stop it, and restore its last snapshot.
     """
 
     exit_code = ExitCode.HARMED
+
+
+class MoveUnrecordedError(CwError):
+    """The outcome of the move of job {job} could not be recorded: {why}. The job may be on its new nodes.
+
+    Fix: repair that, then run `cw-snapshot migrate {job} --settle`.
+    """
+
+    exit_code = ExitCode.HARMED
+
+
+class NoLinkInterfaceError(CwError):
+    """Node {node} has no address on an interface named {interface}; it has {interfaces}.
+
+    Fix: name one of these with --interface.
+    """
+
+    exit_code = ExitCode.REFUSED
 
 
 def migrate(
@@ -59,9 +77,11 @@ def migrate(
     options = {"from": list(request.sources), "to": list(request.destinations), "force": request.force}
     report = MoveReport(request.job)
     with site.session("migrate", request.job, None if plan_only else {"options": options}, progress):
-        if not plan_only and (earlier := site.store.cluster.open_move(request.job)):
-            settle(site.store.cluster, earlier, site.cluster)
         job = site.job(request.job)
+        if earlier := site.store.cluster.open_move(job.id):
+            if not plan_only:
+                settle(site.store.cluster, earlier, site.cluster)
+            job = located(site.store.cluster, job, site.cluster)
         request.check(job)
         destinations = request.destinations or choose_spares(
             job.id, len(request.sources), ask_everybody(job.id, site.cluster, ())
@@ -80,11 +100,21 @@ def refuse_if_waiting(job: ClusterJob, settled: Settled) -> list[str]:
 
     :param job: after the verdict.
     :raises MoveUnfinishedError: a node that the job needs may not know the verdict.
+    :raises MovedTreeLostError: such a node is dead.
     """
+    state = "has moved" if settled.verdict is Verdict.WENT else "stays where it was"
+    if lost := [node for node in settled.dead if node in job.nodes]:
+        raise MovedTreeLostError(job=job.id, state=state, nodes=", ".join(lost))
     if needed := [node for node in settled.waiting if node in job.nodes]:
-        state = "has moved" if settled.verdict is Verdict.WENT else "stays where it was"
         raise MoveUnfinishedError(job=job.id, state=state, nodes=", ".join(needed))
     return [f"{node} may still hold a paused copy; it removes it once it is back" for node in settled.waiting]
+
+
+def _link_host(node: str, facts: wire.NodeFacts, interface: str | None) -> str:
+    usable = [each.name for each in facts.interfaces if each.addresses]
+    if interface is not None and interface not in usable:
+        raise NoLinkInterfaceError(node=node, interface=interface, interfaces=", ".join(usable) or "none")
+    return job_addresses(node, facts, interface)[1][0]
 
 
 class _Move:
@@ -127,7 +157,7 @@ class _Move:
         orders = [order(tree, Role.STAYING) for tree in range(len(self._job.nodes))]
         for tree in self._to:
             source = self._job.nodes[tree]
-            host = job_addresses(source, facts[source], self._request.interface)[1][0]
+            host = _link_host(source, facts[source], self._request.interface)
             orders[tree] = order(tree, Role.SOURCE, link_host=host, link_key=secrets.token_bytes(32))
             orders.append(
                 replace(
@@ -148,6 +178,8 @@ class _Move:
         ignore_signals()
         try:
             settled = self._conclude()
+        except OSError as error:
+            raise MoveUnrecordedError(job=self._job.id, why=error) from error
         finally:
             # Parked members wait for a verdict, and may outlast us.
             self._done.silent = self._conductor.settle(deadlines.NETWORK if self._open else deadlines.GIVE_UP)
@@ -266,4 +298,4 @@ class _Move:
             if not isinstance(facts, CwError) and (facts.state == wire.JobFacts.LOST or facts.exit_code)
         ]
         if lost:
-            raise MovedTreeLostError(job=job.id, nodes=", ".join(dict.fromkeys(lost)))
+            raise MovedTreeLostError(job=job.id, state="has moved", nodes=", ".join(dict.fromkeys(lost)))

@@ -34,6 +34,8 @@ class Settled:
     verdict: Verdict
     waiting: list[str]
     """Nodes that have not confirmed that they carried it out."""
+    dead: list[str]
+    """Nodes that are assumed dead, and did not answer."""
 
 
 def settle(
@@ -53,15 +55,17 @@ def settle(
         verdict = Verdict(known or move.verdict or _learn(move, clients, assume_dead))
         jobs.note_verdict(move, verdict)
         silent: list[str] = []
+        dead = set(assume_dead)
         parked, deadline = list(clients), time.monotonic() + deadlines.GO.total_seconds()
         while parked and time.monotonic() < deadline:
             answers = ask_all({n: partial(clients[n].settle, move.operation, verdict) for n in parked})
             silent += [n for n, a in answers.items() if isinstance(a, CwError) and n not in assume_dead]
+            dead -= {n for n, a in answers.items() if not isinstance(a, CwError)}
             if parked := [n for n, a in answers.items() if not isinstance(a, CwError) and a.parked]:
                 time.sleep(deadlines.VERDICT_TRY.total_seconds() / 4)
     if not silent and not parked:
         jobs.close_move(move.job)
-    return Settled(verdict, silent + parked)
+    return Settled(verdict, silent + parked, sorted(dead))
 
 
 def _learn(move: OpenMove, clients: Mapping[str, AgentClient], assume_dead: Collection[str]) -> str:

@@ -14,7 +14,8 @@ from cw_snapshot.coordinator.protocol.deadlines import JobSize
 from cw_snapshot.coordinator.protocol.links import Facts
 from cw_snapshot.coordinator.protocol.page_link import PageReceiver
 from cw_snapshot.coordinator.records.jobs import JobRecord, discard_incarnation, new_record
-from cw_snapshot.coordinator.state import make_private
+from cw_snapshot.coordinator.records.ledger import FOOTPRINT
+from cw_snapshot.coordinator.state import make_private, write_json
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.findings import refusals
 from cw_snapshot.snapshot.move import arrival
@@ -39,12 +40,17 @@ class DestinationWork(MoveWork):
             Phase.AHEAD: self._ahead,
             Phase.OPEN: self._open,
             Phase.REBUILD: self._rebuild,
+            Phase.YIELD: lambda: self._footprint.unlink(missing_ok=True),  # the promise has it now
         }
 
     @property
     def _arriving(self) -> Arrival:
         assert self._tree is not None, "AHEAD comes first"
         return self._tree
+
+    @property
+    def _footprint(self) -> Path:
+        return self._place.store.folder(self._order.job) / FOOTPRINT
 
     def _ahead(self) -> None:
         order, new = self._order, self._order.addresses
@@ -87,7 +93,7 @@ class DestinationWork(MoveWork):
         self._register()
 
     def _rebuild(self) -> None:
-        self._arriving.rebuild()
+        self._arriving.rebuild(lambda made: write_json(self._footprint, made.to_json(), durable=False))
         self._register()
 
     def _register(self) -> None:
@@ -117,6 +123,8 @@ class DestinationWork(MoveWork):
         if self._tree is not None:
             self._place.keep_log(self._tree.log, error)
         super().undo(error)
+        if self._tree is not None:
+            self._footprint.unlink(missing_ok=True)
         if self._saved is not None:
             self._place.store.forget(self._order.job)
         if self._own is not None:

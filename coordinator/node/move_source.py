@@ -69,7 +69,12 @@ class SourceWork(MoveWork):
             self._part = self._tree
             self._tree.ahead(self._link, self._place.progress)
             changing = self._tree.changed_bytes()
-        return {"changing_bytes": changing, "link_bytes_per_second": round(rate)}
+        whole = self._job.shared_bytes + self._job.carried_bytes  # no shadow tells what of these has changed
+        return {
+            "bytes": self._job.private_bytes + whole,
+            "changing_bytes": changing + whole,
+            "link_bytes_per_second": round(rate),
+        }
 
     def _break(self, error: Exception) -> None:
         self._link.fail(error)

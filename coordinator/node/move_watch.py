@@ -14,7 +14,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.protocol import deadlines, verdicts
 from cw_snapshot.coordinator.protocol.verdicts import Verdict
-from cw_snapshot.coordinator.records.ledger import PROMISE, Ledger
+from cw_snapshot.coordinator.records.ledger import FOOTPRINT, PROMISE, Ledger
 from cw_snapshot.coordinator.records.presence import lives
 from cw_snapshot.coordinator.state import BusyError, exclusive, read_json, read_record
 from cw_snapshot.snapshot.kernel.procfs import boot_id
@@ -76,10 +76,10 @@ class MoveWatch:
     def _watch(self) -> None:
         while True:
             self._wake.clear()
-            found = self._promises()
+            found = [*self._promises(), *self._state_dir.glob(f"trees/*/jobs/*/{FOOTPRINT}")]
             for path in found:
                 try:
-                    self._tend(path)
+                    (self._tend if path.name == PROMISE else _clear_away)(path)
                 except Exception as error:
                     self._say(f"warning: {path} can't be carried out yet: {error}")
             try:
@@ -119,3 +119,18 @@ class MoveWatch:
         if text not in self._said:
             self._said.add(text)
             _log.warning("%s", text)
+
+
+def _clear_away(footprint: Path) -> None:
+    """Remove the files that a destination's worker made, if it has died."""
+    job = footprint.parent.name
+    with suppress(BusyError, FileNotFoundError), exclusive(footprint.with_name("lock"), job):
+        from cw_snapshot.snapshot.move.parked import Parked  # most agents never need it
+
+        with suppress(ValueError):  # half written when the node crashed
+            left = Parked.from_json(json.loads(footprint.read_text()))
+            record = read_json(footprint.with_name("job.json"))
+            superseded = record and record["init"] != left.init  # a later tree may use these files
+            if not superseded and not left.clear_away():
+                return
+        footprint.unlink()

@@ -121,7 +121,7 @@ class MoveWork(Work):
 
     def _reach_decider(self) -> None:
         order, decider = self._order, self._order.decider
-        old_addresses.spare(int(decider.address.rpartition(":")[2]))
+        old_addresses.spare(int(decider.address.rpartition(":")[2]), "udp")
         if not any(decider.answers(order.operation, deadlines.VERDICT_TRY) for _ in range(5)):
             what = "if a move's command dies, the job may stay paused until `migrate --settle`"
             fix = "let nodes reach the agents' port by UDP too"

@@ -20,6 +20,8 @@ from cw_snapshot.errors import CwError
 
 PROMISE = "promise.json"
 """In the folder of a parked tree's job; see coordinator/node/promises.py."""
+FOOTPRINT = "footprint.json"
+"""In the same folder until there is a promise: the files that were made for an arriving tree."""
 _KEPT = timedelta(days=90)
 """A node that was cut off may ask long after the move."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from datetime import timedelta
@@ -19,6 +19,7 @@ from cw_snapshot.snapshot.files import place_restore
 from cw_snapshot.snapshot.files.place_evidence import Need
 from cw_snapshot.snapshot.files.restore import backup_name
 from cw_snapshot.snapshot.files.rules import Act
+from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import Launched
 from cw_snapshot.snapshot.memory.staging import Staging
 from cw_snapshot.snapshot.move import footprint
@@ -61,7 +62,7 @@ class _Rebuild(NodeRestore):
         if running:  # else prepare() does it
             self._need_trust(privileges.of_images(self.images, self.owner))
 
-    def make_room(self, files: ArrivingFiles) -> None:
+    def make_room(self, files: ArrivingFiles, record: Callable[[Parked], None]) -> None:
         """:meth:`prepare`, with a way back."""
         coming = [
             Made(
@@ -78,6 +79,10 @@ class _Rebuild(NodeRestore):
                     if (inode := os.lstat(one.path).st_ino) != one.inode:
                         self.made += (one._replace(inode=inode),)
         self.sockets = tuple(p.path for p in self._places if p.need is Need.SOCKET)
+        if self.sockets or self.made:
+            assert self.launched is not None
+            init = procfs.read_stat(self.launched.init)
+            record(Parked(procfs.boot_id(), init.pid, init.starttime, (), "", self.sockets, self.made))
         for path in self.sockets:
             footprint.divert_socket(path)
 
@@ -209,8 +214,11 @@ class Arrival:
         self._raise_if_failed()
         lock.warm()
 
-    def rebuild(self) -> None:
-        """Restore the last skeleton and complete its memory. The tree stays stopped and silent."""
+    def rebuild(self, record: Callable[[Parked], None] = lambda _: None) -> None:
+        """Restore the last skeleton and complete its memory. The tree stays stopped and silent.
+
+        :param record: stores what needs :meth:`Parked.clear_away` if we die: the guard removes no files.
+        """
         restore, staging = self._restore, self._staging
         assert restore is not None and staging is not None, "ahead() comes first"
         with self._failing():
@@ -218,7 +226,7 @@ class Arrival:
             self.metadata = cargo.metadata
             restore.renew(cargo.metadata)
             restore.load(cargo, self._files, running=False)
-            restore.make_room(self._files)
+            restore.make_room(self._files, record)
             restore.skeleton()
             runs = self._await(Kind.RUNS, None)  # the source limits the pause
             restore.fill(dict(zip(runs.document, map(unpack_runs, runs.parts), strict=True)))

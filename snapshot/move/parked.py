@@ -176,6 +176,16 @@ class Parked:
         footprint.drop_sockets(self.sockets)
         footprint.undo(self.made)
 
+    def clear_away(self) -> bool:
+        """Undo the footprint of a tree that was never handed over. Returns False while its cw-init lives:
+        criu could still bind a socket, and without the diversion would take the source's path."""
+        if self._same_boot() and Process(self.init, self.init_starttime).state() not in "ZX":
+            return False
+        footprint.drop_sockets(self.sockets)
+        if self._same_boot():  # a new tmpfs gives the same inode numbers to other files
+            footprint.undo(self.made)
+        return True
+
 
 def _at_rest(pid: int, tid: int) -> bool:
     """A thread shows T a moment before it leaves the CPU. Reading `syscall` waits for that (lib/syscall.c,

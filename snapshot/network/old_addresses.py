@@ -11,6 +11,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from typing import Literal
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import conntrack, nft
@@ -122,15 +123,15 @@ def remove(name: str) -> None:
     install(name, {})
 
 
-def spare(port: int) -> None:
-    """Exempt a TCP port from every job's table here. Call it before dialling another node's agent or worker:
+def spare(port: int, kind: Literal["tcp", "udp"] = "tcp") -> None:
+    """Exempt a port from every job's table here. Call it before dialling another node's agent or worker:
     that node's address may be one that a restored job once had."""
     for family, name in nft.tables():
         if name.startswith(_PREFIX):
             # The first NAT chain that binds a connection wins, even if it changes nothing.
-            chain = f"{family} {name} spare{port:d}"
+            chain = f"{family} {name} spare_{kind}{port:d}"
             with suppress(nft.NftError):  # the job has just ended
                 nft.apply(
                     f"add chain {chain} {{ type nat hook output priority -105 ; }}\nflush chain {chain}\n"
-                    f"add rule {chain} tcp dport {port:d} dnat to {family} daddr\n"
+                    f"add rule {chain} {kind} dport {port:d} dnat to {family} daddr\n"
                 )

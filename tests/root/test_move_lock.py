@@ -92,3 +92,14 @@ def test_a_spared_port_is_not_redirected(listener: socket.socket) -> None:
     old_addresses.spare(_PORT)
     with socket.create_connection(("127.0.0.9", _PORT)), listener.accept()[0] as peer:
         assert peer.getsockname()[0] == "::ffff:127.0.0.9"
+
+
+@pytest.mark.usefixtures("listener")
+def test_a_spared_udp_port_is_not_redirected() -> None:
+    old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"})
+    old_addresses.spare(_PORT, "udp")
+    with socket.socket(type=socket.SOCK_DGRAM) as decider, socket.socket(type=socket.SOCK_DGRAM) as asker:
+        decider.bind(("127.0.0.9", _PORT))
+        decider.settimeout(30)
+        asker.sendto(b"x", decider.getsockname())
+        assert decider.recv(1) == b"x"

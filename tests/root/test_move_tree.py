@@ -16,11 +16,13 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.coordinator.state import read_json, write_json
 from cw_snapshot.snapshot.guard import TreeBusyError
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.move.arrival import check
 from cw_snapshot.snapshot.move.bystander import Bystander
 from cw_snapshot.snapshot.move.departure import CopyLostError
+from cw_snapshot.snapshot.move.parked import Parked
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from tests.criu_variants import Variant, criu_of
 from tests.engine import alive, eventually
@@ -96,15 +98,16 @@ def test_an_abort_does_not_wait_for_a_dead_link(job: Job) -> None:
     assert observe(job) == before and not shadows(job)
 
 
-def test_the_guards_undo_a_move_whose_workers_die(job: Job) -> None:
-    before = observe(job)
+def test_the_guards_undo_a_move_whose_workers_die(job: Job, tmp_path: Path) -> None:
+    before, record = observe(job), tmp_path / "record"
 
     def work() -> None:
         move = Move(job)
         move.ahead()
         move.skeleton()
         with on(job.there):
-            move.arrival.rebuild()
+            move.arrival.rebuild(lambda made: write_json(record, made.to_json()))
+        assert not Parked.from_json(read_json(record)).clear_away()
         os.kill(os.getpid(), signal.SIGKILL)
 
     worker = multiprocessing.get_context("fork").Process(target=work)
@@ -112,7 +115,7 @@ def test_the_guards_undo_a_move_whose_workers_die(job: Job) -> None:
     worker.join()
     assert worker.exitcode == -signal.SIGKILL
     eventually("nothing is left", lambda: not job.tables() and not shadows(job))
-    shutil.rmtree(job.folder / "door.cw-arriving")
+    eventually("its files are gone", Parked.from_json(read_json(record)).clear_away)
     assert observe(job) == before
 
 
