@@ -82,14 +82,17 @@ def moves(engine, make_lab, monkeypatch):
     return Moves(engine, make_lab, monkeypatch, nodes=3)
 
 
-def random_rows(count, among):
-    dice = random.Random(SEED)  # noqa: S311
-    for _ in range(count):
+def random_deaths(moves, count, among, seed):
+    """Moves until so many victims were there to be killed; how many of these went, and how many stayed."""
+    dice, went = random.Random(seed), Counter()  # noqa: S311
+    while went.total() < count:
         role, victim = dice.choice(among)
         # A criu that dies inside a dump may take the job with it (docs/limits.md).
         exact = role == "command" or (role, victim) == ("source", "every=criu")
         side = dice.choice(["before", "after"]) if exact else f"in={dice.expovariate(40):.4f}"
-        yield role, victim, side, dice.choice(MOVE).value
+        outcome = moves.row(role, victim, side, dice.choice(MOVE).value)
+        went[outcome] += role == "command" or moves.faults.with_suffix(".done").read_text() == "yes"
+    return went
 
 
 @pytest.mark.parametrize(
@@ -123,8 +126,7 @@ def test_at_the_decisive_moments(moves, undisturbed, rows):
 
 def test_a_few_random_deaths(moves, undisturbed):
     moves.train("n1,n2", run=RANKS)
-    for row in random_rows(4, [one for one in ANYBODY if one[1] not in (*LINKS, "all")]):
-        moves.row(*row)
+    random_deaths(moves, 4, [one for one in ANYBODY if one[1] not in (*LINKS, "all")], SEED)
     moves.assert_exact(undisturbed)
 
 
@@ -156,7 +158,6 @@ def test_in_every_phase(moves, undisturbed, role, victim):
 @pytest.mark.parametrize("part", range(10))
 def test_200_random_deaths(moves, undisturbed, part):
     moves.train("n1,n2", run=RANKS)
-    rows = list(random_rows(200, [one for one in ANYBODY if one[1] not in LINKS]))[part::10]
-    went = Counter(moves.row(*row) for row in rows)
+    went = random_deaths(moves, 20, [one for one in ANYBODY if one[1] not in LINKS], SEED + part)
     moves.assert_exact(undisturbed)
-    print(f"seed {SEED}, part {part}: {went[True]} went, {went[False]} stayed")
+    print(f"seed {SEED + part}: {went[True]} went, {went[False]} stayed")
