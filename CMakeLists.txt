@@ -1,8 +1,8 @@
 cmake_minimum_required(VERSION 3.25)
 project(cw-snapshot LANGUAGES C CXX)
 
-if(NOT CMAKE_SYSTEM_NAME STREQUAL "Linux" OR NOT CMAKE_SYSTEM_PROCESSOR STREQUAL "x86_64")
-  message(FATAL_ERROR "cw-snapshot's native parts are written for Linux on x86_64, not for "
+if(NOT CMAKE_SYSTEM_NAME STREQUAL "Linux" OR NOT CMAKE_SYSTEM_PROCESSOR MATCHES "^(x86_64|aarch64)$")
+  message(FATAL_ERROR "cw-snapshot's native parts are written for Linux on x86_64 and aarch64, not for "
                       "${CMAKE_SYSTEM_NAME} on ${CMAKE_SYSTEM_PROCESSOR}")
 endif()
 
@@ -13,6 +13,12 @@ set(CMAKE_CXX_STANDARD 17)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
 set(CMAKE_CXX_VISIBILITY_PRESET hidden)
 add_compile_options(-Wall -Wextra -Werror)
+
+file(STRINGS pyproject.toml version REGEX "^version = " LIMIT_COUNT 1)
+string(REGEX REPLACE "^version = \"(.*)\"" "\\1" version "${version}")
+add_compile_definitions(CW_VERSION="${version}")
+file(WRITE ${CMAKE_BINARY_DIR}/VERSION "${version}\n")
+install(FILES ${CMAKE_BINARY_DIR}/VERSION DESTINATION cw_snapshot/native)
 
 add_subdirectory(criu_cow_c)
 include(criu_cow_c/routes.cmake)
