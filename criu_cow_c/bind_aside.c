@@ -142,7 +142,7 @@ EXPORTED int fstatat(int at, const char *path, struct stat *seen, int flags)
 
 EXPORTED int fstatat64(int at, const char *path, struct stat64 *seen, int flags)
 {
-	return fstatat(at, path, (struct stat *)seen, flags); /* one layout on x86_64 */
+	return fstatat(at, path, (struct stat *)seen, flags); /* one layout on 64-bit machines */
 }
 
 EXPORTED int fchownat(int at, const char *path, uid_t uid, gid_t gid, int flags)

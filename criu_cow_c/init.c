@@ -40,6 +40,7 @@
 #include <sys/prctl.h>
 #include <sys/signalfd.h>
 #include <sys/stat.h>
+#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
@@ -240,7 +241,7 @@ static void close_inherited(const struct options *o)
 	for (int fd = 3; fd < last; fd++)
 		if (fd != kept[0] && fd != kept[1] && fd != kept[2])
 			close(fd);
-	close_range((unsigned)last + 1, ~0u, 0);
+	syscall(SYS_close_range, (unsigned)last + 1, ~0u, 0);
 }
 
 static _Noreturn void be_init(const struct options *o)

@@ -17,19 +17,10 @@ int cw_call_start(struct cw_call *call, const struct user_regs_struct *base, uin
 {
 	struct user_regs_struct regs = *base;
 
-	regs.rip = stub;
-	regs.rax = (unsigned long long)call->nr;
-	/* Not in a system call: the kernel must not apply restart rules to rax. */
-	regs.orig_rax = (unsigned long long)-1;
-	regs.rdi = call->arg[0];
-	regs.rsi = call->arg[1];
-	regs.rdx = call->arg[2];
-	regs.r10 = call->arg[3];
-	regs.r8 = call->arg[4];
-	regs.r9 = call->arg[5];
+	cw_load_call(&regs, stub, call->nr, call->arg);
 	call->child = 0;
 	call->ret = 0;
-	if (ptrace(PTRACE_SETREGS, call->pid, NULL, &regs) || ptrace(PTRACE_SYSCALL, call->pid, NULL, NULL))
+	if (cw_set_regs(call->pid, &regs) || ptrace(PTRACE_SYSCALL, call->pid, NULL, NULL))
 		return -errno;
 	call->stage = 1;
 	return 0;
@@ -91,9 +82,9 @@ int cw_call_wait(struct cw_call *call)
 	call->stage = 0;
 	if ((err = next_syscall_stop(call)))
 		return err;
-	if (ptrace(PTRACE_GETREGS, call->pid, NULL, &regs))
+	if (cw_get_regs(call->pid, &regs))
 		return -errno;
-	call->ret = (long)regs.rax;
+	call->ret = (long)CW_RESULT(regs);
 	return 0;
 }
 

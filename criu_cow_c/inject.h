@@ -11,12 +11,7 @@
 #ifndef CW_INJECT_H
 #define CW_INJECT_H
 
-#include <stdint.h>
-#include <sys/ptrace.h>
-#include <sys/types.h>
-#include <sys/user.h>
-
-#define CW_STUB_TEXT 0xfeeb050full /* 0f 05 = syscall, eb fe = jmp . */
+#include "arch.h"
 
 /* SUSPEND_SECCOMP: a filter of the job must not see (or kill for) our calls. */
 #define CW_INJECT_OPTIONS                                                                              \
@@ -35,7 +30,7 @@ struct cw_call {
 	int stage;
 };
 
-/* Registers `base` with rip at `stub` and the call's arguments, then let it run.
+/* Registers `base` with the program counter at `stub` and the call's arguments, then let it run.
  * Returns 0 or a negative errno. */
 int cw_call_start(struct cw_call *call, const struct user_regs_struct *base, uint64_t stub);
 

@@ -2,7 +2,7 @@
  * be repaired after a crash (docs/internals/shadow-journal.md).
  *
  * The file is mapped MAP_SHARED by the controller, which fills in the pids, and
- * by the plugin inside criu, which fills in the rest. Little-endian x86_64.
+ * by the plugin inside criu, which fills in the rest. Little-endian; it never leaves its machine.
  */
 #ifndef CW_JOURNAL_H
 #define CW_JOURNAL_H
@@ -89,7 +89,7 @@ struct cw_journal_entry {
 	uint64_t sigmask;
 	uint64_t clone_ns; /* duration of the copying clone */
 	struct user_regs_struct regs;
-	uint8_t reserved[240];
+	uint8_t reserved[456 - sizeof(struct user_regs_struct)];
 };
 
 struct cw_journal_thread {

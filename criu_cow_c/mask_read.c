@@ -17,7 +17,8 @@
 #include <sys/types.h>
 #include <unistd.h>
 
-enum { PAGE_BYTES = 4096, ENTRY_BYTES = 8 };
+#define PAGE_BYTES ((uint64_t)getpagesize())
+enum { ENTRY_BYTES = 8 };
 
 static uint64_t address_of(uint64_t offset)
 {

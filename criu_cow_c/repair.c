@@ -45,10 +45,10 @@ static int in_a_stub(const struct cw_journal *journal, pid_t pid)
 
 	if (stop_and_trace(pid))
 		return 0;
-	if (!ptrace(PTRACE_GETREGS, pid, NULL, &regs))
+	if (!cw_get_regs(pid, &regs))
 		for (uint32_t i = 0; i < journal->head->count; i++) {
 			uint64_t stub = journal->entry[i].stub_addr;
-			found |= stub && regs.rip >= stub && regs.rip < stub + sizeof(CW_STUB_TEXT);
+			found |= stub && CW_PC(regs) >= stub && CW_PC(regs) < stub + sizeof(uint64_t);
 		}
 	ptrace(PTRACE_DETACH, pid, NULL, NULL);
 	return found;
@@ -127,7 +127,7 @@ int cw_kill_shadows(struct cw_journal *journal, uint64_t space, const struct cw_
 /* Let a task reap its dead middle, which is no ordinary child: the job would never wait for it. */
 static int reap_middle(pid_t pid, const struct cw_journal_entry *entry)
 {
-	uint64_t all = ~0ull, stub = (entry->text_word & ~0xffffffffull) | CW_STUB_TEXT;
+	uint64_t all = ~0ull, stub = CW_STUB(entry->text_word);
 	struct cw_call call = { .pid = pid, .nr = SYS_wait4, .arg = { (uint64_t)entry->middle, 0, __WALL | WNOHANG } };
 
 	if (!entry->middle)
@@ -149,7 +149,7 @@ static int put_back(pid_t pid, const struct cw_journal_entry *entry)
 		return err;
 	err = reap_middle(pid, entry);
 	if (ptrace(PTRACE_POKEDATA, pid, (void *)entry->stub_addr, (void *)entry->text_word) ||
-	    ptrace(PTRACE_SETREGS, pid, NULL, &entry->regs) ||
+	    cw_set_regs(pid, &entry->regs) ||
 	    ptrace(PTRACE_SETSIGMASK, pid, (void *)sizeof(entry->sigmask), &entry->sigmask))
 		err = -errno;
 	if (ptrace(PTRACE_DETACH, pid, NULL, NULL) && !err)

@@ -12,6 +12,8 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#ifdef __x86_64__
+
 #define SYSCALL_TEXT 0x050f
 #define SYSCALL_BYTES 2
 #define CS_64_BIT 0x33
@@ -123,3 +125,12 @@ void cw_rewind(struct cw_journal *journal)
 	for (size_t i = 0; i < n && i < journal->thread_room; i++)
 		rewind_thread(&process, &journal->thread[i]);
 }
+
+#else
+
+void cw_rewind(struct cw_journal *journal)
+{
+	(void)journal; /* see rewind.h */
+}
+
+#endif

@@ -7,6 +7,10 @@
  * job then behaves as if the thread had been a little slower and entered the call after the pause, which it
  * must expect at any time. This is safe only if the failed call had no effect, it has no relative timeout,
  * and no handler can run in the thread.
+ *
+ * On aarch64 nothing is rewound. The kernel has done it for the calls that continue through restart_syscall
+ * (arch/arm64/kernel/signal.c, do_signal). In the others EINTR has overwritten the first argument, so they
+ * fail as after any SIGSTOP.
  */
 #ifndef CW_REWIND_H
 #define CW_REWIND_H

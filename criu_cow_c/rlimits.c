@@ -4,6 +4,7 @@
  * across users, and containers often lack it. /proc/PID/limits shows the same numbers to everybody.
  */
 #define _GNU_SOURCE
+#include "arch.h"
 #include "env.h"
 
 #include <errno.h>
@@ -49,17 +50,6 @@ static int proc_is_ours(void)
 	return readlink("/proc/self", self, sizeof(self) - 1) > 0 && atoi(self) == getpid();
 }
 
-static long enter_kernel(long number, const long *a)
-{
-	register long r10 __asm__("r10") = a[3], r8 __asm__("r8") = a[4], r9 __asm__("r9") = a[5];
-
-	__asm__ volatile("syscall"
-			 : "+a"(number)
-			 : "D"(a[0]), "S"(a[1]), "d"(a[2]), "r"(r10), "r"(r8), "r"(r9)
-			 : "rcx", "r11", "memory");
-	return number;
-}
-
 /* Like the C library's, it passes on six arguments however many it was given. */
 __attribute__((visibility("default"), no_sanitize("address"))) long syscall(long number, ...)
 {
@@ -70,7 +60,7 @@ __attribute__((visibility("default"), no_sanitize("address"))) long syscall(long
 	for (int i = 0; i < ARGUMENTS; i++)
 		a[i] = va_arg(ap, long);
 	va_end(ap);
-	long result = enter_kernel(number, a);
+	long result = cw_enter_kernel(number, a);
 	if (result >= 0 || result < -LAST_ERRNO)
 		return result;
 	int only_reads = number == SYS_prlimit64 && !a[2] && a[3];

@@ -28,9 +28,7 @@ static const union {
 	unsigned char byte[32];
 	uint64_t word[4];
 } park_page = { .byte = {
-	0xb8, SYS_pause, 0, 0, 0, /* mov eax, SYS_pause */
-	0x0f, 0x05,               /* syscall */
-	0xeb, 0xf7,               /* jmp to the mov */
+	CW_PARK_TEXT,
 	[PARK_NAME_AT] = 'c', 'w', '-', 's', 'h', 'a', 'd', 'o', 'w', 0,
 } };
 
@@ -106,7 +104,7 @@ static int prepare(struct cw_journal_entry *e)
 	e->stub_addr = find_stub_addr(e->pid);
 	if (!e->stub_addr)
 		return errno ? errno : ENOEXEC;
-	if (ptrace(PTRACE_GETREGS, e->pid, NULL, &e->regs))
+	if (cw_get_regs(e->pid, &e->regs))
 		return errno;
 	if (ptrace(PTRACE_GETSIGMASK, e->pid, sizeof(e->sigmask), &e->sigmask))
 		return errno;
@@ -121,7 +119,7 @@ static int prepare(struct cw_journal_entry *e)
 	__atomic_store_n(&e->state, CW_STATE_DIRTY, __ATOMIC_RELEASE);
 	if (ptrace(PTRACE_SETSIGMASK, e->pid, sizeof(all_signals), &all_signals))
 		return errno;
-	uint64_t stub = (e->text_word & ~0xffffffffull) | CW_STUB_TEXT;
+	uint64_t stub = CW_STUB(e->text_word);
 	return ptrace(PTRACE_POKETEXT, e->pid, e->stub_addr, stub) ? errno : 0;
 }
 
@@ -130,7 +128,7 @@ static void put_back(struct cw_journal_entry *e)
 	if (e->state == CW_STATE_DIRTY) {
 		/* A task killed meanwhile needs no repair. */
 		if ((ptrace(PTRACE_POKETEXT, e->pid, e->stub_addr, e->text_word) && errno != ESRCH) ||
-		    (ptrace(PTRACE_SETREGS, e->pid, NULL, &e->regs) && errno != ESRCH) ||
+		    (cw_set_regs(e->pid, &e->regs) && errno != ESRCH) ||
 		    (ptrace(PTRACE_SETSIGMASK, e->pid, sizeof(e->sigmask), &e->sigmask) && errno != ESRCH)) {
 			/* Stays DIRTY in the journal: GO is refused and the repair tries again. */
 			fail(e, CW_STEP_RESTORE, errno);
@@ -210,9 +208,8 @@ static int detach_from_job(struct work *w)
 	/* Its memory must be the job's, to the byte. */
 	if (ptrace(PTRACE_POKETEXT, e->shadow, e->stub_addr, e->text_word))
 		return errno;
-	regs.rip = w->park;
-	regs.orig_rax = (unsigned long long)-1;
-	return ptrace(PTRACE_SETREGS, e->shadow, NULL, &regs) ? errno : 0;
+	cw_load_call(&regs, w->park, 0, (const uint64_t[6]){ 0 });
+	return cw_set_regs(e->shadow, &regs) ? errno : 0;
 }
 
 static void kill_shadow(struct cw_journal_entry *e)
