@@ -123,10 +123,13 @@ class Command(click.Command):
     exit_codes: Sequence[ExitCode] = ()
     meanings: Mapping[ExitCode, str] = EXIT_MEANING
 
-    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+    def exit_statuses(self) -> list[tuple[str, str]]:
         codes = sorted({ExitCode.OK, ExitCode.INTERNAL, ExitCode.USAGE, *self.exit_codes})
+        return [(str(int(code)), self.meanings[code]) for code in codes]
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("EXIT STATUS"):
-            formatter.write_dl([(str(int(code)), self.meanings[code]) for code in codes])
+            formatter.write_dl(self.exit_statuses())
         super().format_epilog(ctx, formatter)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import click
+from click.shell_completion import CompletionItem
 
 
 class Group(click.Group):
@@ -15,6 +16,17 @@ class Group(click.Group):
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("EXIT STATUS"):
             formatter.write_text(f"See the help of each command: `{ctx.command_path} COMMAND --help`.")
+
+    def summaries(self) -> Mapping[str, str]:
+        """Each command's name and a line about it."""
+        return {name: command.get_short_help_str(limit=120) for name, command in self.commands.items()}
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        # click.Group would import every command.
+        found = [
+            CompletionItem(n, help=text) for n, text in self.summaries().items() if n.startswith(incomplete)
+        ]
+        return found + click.Command.shell_complete(self, ctx, incomplete)
 
 
 class FileGroup(Group):
@@ -29,6 +41,9 @@ class FileGroup(Group):
         super().__init__(*words, **options)
         self._summaries = summaries
         self._prefix = prefix
+
+    def summaries(self) -> Mapping[str, str]:
+        return self._summaries
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self._summaries)

@@ -41,6 +41,7 @@ COMMANDS = {
     "report": "bundle what a bug report needs",
     "agent": "serve the coordinator on this node",
     "lab": "a virtual cluster on this machine",
+    "completion": "print a shell's completion script",
 }
 
 

@@ -1,0 +1,1 @@
+"""Transparent snapshots of running training jobs."""
