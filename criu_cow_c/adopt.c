@@ -3,8 +3,12 @@
  *
  * CW_ADOPT is the descriptor of a shared table of steps (snapshot/memory/adoption_table.py). This file decides
  * nothing: it carries out the steps, and ends the task if one fails or criu asks for something else.
+ *
+ * On aarch64 it also restores SVE registers (sve.h), with or without a table.
  */
 #define _GNU_SOURCE
+#include "sve.h"
+
 #include <dlfcn.h>
 #include <errno.h>
 #include <linux/sched.h>
@@ -215,3 +219,21 @@ EXPORTED long syscall(long number, ...)
 		return fork_task(args, a[1]);
 	return next_syscall(number, a[0], a[1], a[2], a[3], a[4], a[5]);
 }
+
+#ifdef __aarch64__
+/* criu/cr-restore.c, finalize_restore_detach: the thread has made its last system call for criu. */
+EXPORTED long ptrace(enum __ptrace_request request, ...)
+{
+	const char *images = getenv("CW_IMAGES");
+	va_list ap;
+
+	va_start(ap, request);
+	struct cw_ptrace call = cw_ptrace_arguments(request, ap);
+	va_end(ap);
+	if (request == PTRACE_DETACH && images && cw_sve_load(atoi(images), (pid_t)call.tid)) {
+		perror("cw-snapshot: can't restore SVE registers");
+		_exit(1);
+	}
+	return cw_ptrace_pass_on(call);
+}
+#endif

@@ -254,7 +254,7 @@ static int repair_from_journal(const struct cw_plan *plan, struct cw_pids *tree,
 	return harmed;
 }
 
-static int repair_take(struct cw_plan *plan)
+static int repair_take(const char *folder, struct cw_plan *plan)
 {
 	struct cw_pids tree = { 0 };
 	int harmed = wait_for_criu(plan);
@@ -270,6 +270,7 @@ static int repair_take(struct cw_plan *plan)
 		/* criu leaves these only if it did not exit by itself. */
 		if (cw_clear_tcp_repair(&tree) > 0)
 			harmed = 1;
+		harmed |= cw_repair_sve(folder, &tree) < 0;
 		cw_remove_link_remaps(&tree);
 		let_go(plan, &tree);
 	}
@@ -317,7 +318,7 @@ static int put_right(const char *folder, struct cw_plan *plan)
 	/* Pick up the latest lines. */
 	int outcome = FAILED;
 	if (!cw_plan_read(folder, plan))
-		outcome = plan->restore ? repair_restore(plan) : repair_take(plan);
+		outcome = plan->restore ? repair_restore(plan) : repair_take(folder, plan);
 	else if (errno == ENOENT)
 		outcome = OK;
 	if (lock >= 0)

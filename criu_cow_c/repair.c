@@ -2,8 +2,11 @@
 #include "repair.h"
 
 #include "inject.h"
+#include "sve.h"
 
+#include <dirent.h>
 #include <errno.h>
+#include <limits.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -178,3 +181,55 @@ int cw_repair_tasks(struct cw_journal *journal, const struct cw_pids *tree)
 	}
 	return failed ? failed : repaired;
 }
+
+#ifdef __aarch64__
+static int repair_sve_of(int images, pid_t tid)
+{
+	struct user_regs_struct regs;
+	struct cw_sve sve;
+
+	/* With an incomplete file, criu never touched the thread. */
+	if (cw_sve_read(images, cw_ns_pid(tid), &sve) <= 0)
+		return 0;
+	int err = stop_and_trace(tid);
+	if (err)
+		return err == -ESRCH ? 0 : err;
+	/* If it has run since, the saved state is outdated. */
+	if (cw_get_regs(tid, &regs) ||
+	    (!memcmp(&regs, &sve.regs, offsetof(struct user_regs_struct, pstate)) && cw_sve_set(tid, &sve)))
+		err = -errno;
+	ptrace(PTRACE_DETACH, tid, NULL, NULL);
+	return err;
+}
+
+int cw_repair_sve(const char *folder, const struct cw_pids *tree)
+{
+	char path[PATH_MAX];
+	int failed = 0, err;
+
+	snprintf(path, sizeof(path), "%s/images", folder);
+	int images = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+	if (images < 0)
+		return errno == ENOENT ? 0 : -errno;
+	for (size_t i = 0; i < tree->count; i++) {
+		snprintf(path, sizeof(path), "/proc/%d/task", tree->pid[i]);
+		DIR *threads = opendir(path);
+		if (!threads)
+			continue;
+		for (struct dirent *entry; (entry = readdir(threads));)
+			if (entry->d_name[0] != '.' && (err = repair_sve_of(images, atoi(entry->d_name)))) {
+				printf("can't repair the SVE registers of %s: %s\n", entry->d_name, strerror(-err));
+				failed = err;
+			}
+		closedir(threads);
+	}
+	close(images);
+	return failed;
+}
+#else
+int cw_repair_sve(const char *folder, const struct cw_pids *tree)
+{
+	(void)folder, (void)tree;
+	return 0;
+}
+#endif

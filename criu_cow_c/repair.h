@@ -16,6 +16,9 @@ int cw_kill_shadows(struct cw_journal *journal, uint64_t space, const struct cw_
 /* Restore the registers, signal mask and text of every dirty task in the journal. */
 int cw_repair_tasks(struct cw_journal *journal, const struct cw_pids *tree);
 
+/* Then give every thread the SVE registers that were saved in the work folder (sve.h); counts nothing. */
+int cw_repair_sve(const char *folder, const struct cw_pids *tree);
+
 /* Take the tree's TCP sockets out of repair mode, in which they give the job EPERM. */
 int cw_clear_tcp_repair(const struct cw_pids *tree);
 

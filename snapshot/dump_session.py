@@ -70,7 +70,9 @@ class DumpSession:
             session = start_criu(
                 way.command(criu, plugin_path()),
                 environment=way.environment(folder)
-                | dump_environment(journal=journal, flags=flags, hold=theirs.fileno(), links=links),
+                | dump_environment(
+                    journal=journal, flags=flags, hold=theirs.fileno(), links=links, images=images_fd
+                ),
                 pass_fds=[images_fd, journal, flags, theirs.fileno(), links],
                 what="dump the job",
                 log=folder / "dump.log",

@@ -21,6 +21,7 @@ from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.criu.options import NO_BREAKPOINTS
 from cw_snapshot.snapshot.criu.session import CriuSession, RestoringCriuDiedError
 from cw_snapshot.snapshot.kernel import procfs, tree, trusted_paths
+from cw_snapshot.snapshot.kernel.architecture import ARM
 from cw_snapshot.snapshot.native import adoption_library, program
 
 OFFERED_STDIO = 100
@@ -191,6 +192,9 @@ def start_restorer(
     told, fds = {**_CRIU_ENVIRONMENT, **environment}, [theirs.fileno(), images_fd]
     try:
         preload = None
+        if ARM:  # criu_cow_c/sve.h
+            preload = adoption_library()
+            told["CW_IMAGES"] = str(images_fd)
         if steps is not None:
             preload = adoption_library()
             told |= {"CW_ADOPT": str(steps), "CW_ADOPT_KDAT": str(folder.parent)}

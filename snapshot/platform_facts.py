@@ -12,7 +12,7 @@ from typing import Any
 from cw_snapshot.snapshot import containers
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import architecture, procfs
 
 CAP_SYS_TIME = 25
 """linux/capability.h"""
@@ -66,7 +66,13 @@ describe the kernel, bugs and virtualisation."""
 
 @cache
 def cpu_instructions() -> frozenset[str]:
-    for line in Path("/proc/cpuinfo").read_text().splitlines():
+    return instructions_in(Path("/proc/cpuinfo").read_text())
+
+
+def instructions_in(cpuinfo: str) -> frozenset[str]:
+    for line in cpuinfo.splitlines():
+        if line.startswith("Features"):  # aarch64 lists only what programs see (elf_hwcaps.rst)
+            return frozenset(line.partition(":")[2].split()) - {"evtstrm", "ssbs"}  # a timer, a mitigation
         if line.startswith("flags"):
             flags = line.partition(":")[2].split()
             return frozenset(f for f in flags if f.startswith(_INSTRUCTION_PREFIXES))
@@ -82,7 +88,17 @@ def facts(criu: Criu) -> dict[str, Any]:
         "instructions": sorted(cpu_instructions()),
         "criu": criu.version_text,
         **({"container": containers.root_identity()} if containers.inside() else {}),
+        **(
+            {"page_size": str(procfs.PAGE_SIZE), "sve_bits": str(architecture.sve_bits())}
+            if architecture.ARM
+            else {}
+        ),
     }
+
+
+def page_size(then: Mapping[str, Any]) -> str:
+    """The page size in :func:`facts`, in bytes. x86_64 has only one and does not record it."""
+    return str(then.get("page_size", 4096))
 
 
 def about_seccomp() -> Iterator[Finding]:
@@ -126,23 +142,30 @@ def _about_container(then: Mapping[str, Any]) -> Iterator[Finding]:
         )
 
 
+def _about_processor(then: Mapping[str, Any]) -> Iterator[Finding]:
+    def refusal(code: str, what: str, evidence: str = "") -> Finding:
+        return Finding(code, Severity.REFUSAL, what, evidence, "restore on a node of the same kind")
+
+    if then["machine"] != platform.machine():
+        yield refusal("machine", f"the snapshot was taken on {then['machine']}, this is {platform.machine()}")
+        return
+    if page_size(then) != str(procfs.PAGE_SIZE):
+        evidence = f"{page_size(then)} bytes at the take, {procfs.PAGE_SIZE} here"
+        yield refusal("page-size", "this kernel has another page size", evidence)
+    if missing := sorted(set(then["instructions"]) - cpu_instructions()):
+        what = "this processor lacks instructions that the job may use; it would die of SIGILL"
+        yield refusal("cpu-features", what, " ".join(missing))
+    elif then.get("sve_bits", "0") not in ("0", str(architecture.sve_bits())):
+        evidence = f"{then['sve_bits']} bits at the take, {architecture.sve_bits()} here"
+        yield refusal("cpu-features", "this processor's SVE vectors have another length", evidence)
+    elif "paca" in cpu_instructions() - set(then["instructions"]):
+        what = "this processor authenticates return addresses, and those on the job's stacks are unsigned"
+        yield refusal("cpu-features", what, "paca")
+
+
 def differences(then: Mapping[str, Any], criu: Criu) -> list[Finding]:
     """Why a snapshot made on another machine can't, or may not, run here."""
-    found = [*_about_container(then), *_about_clocks()]
-    if then["machine"] != platform.machine():
-        what = f"the snapshot is from a {then['machine']} machine, this is {platform.machine()}"
-        found.append(Finding("machine", Severity.REFUSAL, what))
-    missing = sorted(set(then["instructions"]) - cpu_instructions())
-    if missing:
-        found.append(
-            Finding(
-                "cpu-features",
-                Severity.REFUSAL,
-                "this processor lacks instructions that the job may use; it would die of SIGILL",
-                " ".join(missing),
-                "restore on a node of the same kind",
-            )
-        )
+    found = [*_about_container(then), *_about_clocks(), *_about_processor(then)]
     made_by = tuple(int(part) for part in then["criu"].split("."))
     # criu reads the images of older releases, but silently misreads those of newer ones: 4.1 finds no page in
     # the pagemaps of 4.2 (images/pagemap.proto, nr_pages) and forgets guards.

@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore, new_record
 from cw_snapshot.coordinator.state import exclusive
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
+from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.launch import User, end_tree, find_user, launch_job
 from cw_snapshot.snapshot.native import program
 
@@ -148,7 +149,7 @@ def start_tree(
         with callers_limits():
             launched = launch_job(
                 command,
-                environment=_user_environment(environment, user),
+                environment=_user_environment(environment, user) | rseq.job_variables(environment),
                 folder=request.folder.absolute(),
                 log=log,
                 status=status,

@@ -22,8 +22,8 @@ from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, Descriptor, Mapping, P
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.network.socket_peers import tcp_connections
 
-HUGE_BYTES = 2 << 20
-"""A huge page of x86_64."""
+HUGE_BYTES = PAGE_SIZE * (PAGE_SIZE // 8)
+"""A huge page replaces one page table: 2 MiB with pages of 4 KiB."""
 _SAMPLES = 4096
 """Pages sampled to estimate how much a tree's processes share. Each costs 2 µs. A share of one half is
 estimated within 2 % (the standard error of 4096 draws is 0.8 %)."""

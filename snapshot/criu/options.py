@@ -23,10 +23,10 @@ breakpoint (criu/include/fault-injection.h, FI_NO_BREAKPOINTS): removing a break
 period of the kernel, 10-20 ms per process inside the pause."""
 
 
-def dump_environment(*, journal: int, flags: int, hold: int, links: int) -> dict[str, str]:
+def dump_environment(*, journal: int, flags: int, hold: int, links: int, images: int) -> dict[str, str]:
     """The environment of a dumping criu, which configures our library (criu_cow_c/plugin.c).
 
-    :param journal, flags, hold, links: descriptors.
+    :param journal, flags, hold, links, images: descriptors.
     """
     told = {
         "CRIU_LIBS_DIR": str(plugin_dir()),
@@ -34,6 +34,7 @@ def dump_environment(*, journal: int, flags: int, hold: int, links: int) -> dict
         "CW_COW_VMFLAGS": str(flags),
         "CW_COW_HOLD": str(hold),
         "CW_COW_LINKS": str(links),
+        "CW_IMAGES": str(images),
     }
     if scan_is_switched_off():
         told["CW_COW_TEST_NO_PAGEMAP_SCAN"] = "1"

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.snapshot import mended_images, privileges
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot import mended_images, platform_facts, privileges
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.export.pages import PagesImage, add_memory
 from cw_snapshot.snapshot.export.script import CARRIED, LOCK, PlainTree, carried_name, page, script
@@ -27,6 +28,15 @@ from cw_snapshot.snapshot.skeleton import (
 )
 
 
+class NotExportableError(CwError):
+    """This snapshot can't be exported for plain criu: {why}.
+
+    Fix: {advice}.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
 class PlainRestore:
     """The folder of one tree. Call the methods in the order they are defined.
 
@@ -41,7 +51,19 @@ class PlainRestore:
 
     def file_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
         """Sinks for criu's images and the files that are carried; `streams` gives the sizes of all that have
-        one. The caller closes them."""
+        one. The caller closes them.
+
+        :raises NotExportableError: plain criu would restore a damaged job.
+        """
+        if (size := platform_facts.page_size(self._metadata["platform"])) != str(procfs.PAGE_SIZE):
+            raise NotExportableError(
+                why=f"its pages have {size} bytes", advice="export it on a machine with that page size"
+            )
+        if any(name.startswith("image/sve-") for name in streams):
+            raise NotExportableError(
+                why="criu would lose the SVE registers that its threads were using",
+                advice="restore it with `cw-snapshot restore`",
+            )
         places = {f.carried: self._folder / CARRIED / carried_name(f) for f in self._files if f.carried}
         for name in streams:
             kind, _, file_name = name.partition("/")

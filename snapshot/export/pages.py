@@ -18,8 +18,10 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import Vma
 from cw_snapshot.snapshot.files.sink import write_pieces
 from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
 from cw_snapshot.snapshot.kernel.vm_io import Piece
 from cw_snapshot.snapshot.memory.family_images import PE_PRESENT, pagemap_entry, run_of
+from cw_snapshot.snapshot.memory.ranges import Ranges
 
 
 class PagesImage:
@@ -54,7 +56,8 @@ def add_memory(folder: Path, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage
     :param data, zeros: its pages as they are stored, ascending.
     :returns: where the bytes of `data` go.
     """
-    own = joined([*data, *written_zeros(images.vmas(folder, ns_pid), zeros)])
+    stored = joined([*data, *written_zeros(images.vmas(folder, ns_pid), zeros)])
+    own = [(start, end - start) for start, end in Ranges.of(stored).widened(PAGE_SIZE)]
     listing = folder / f"pagemap-{ns_pid}.img"
     head, *entries = images.load(listing, "pagemap", "pagemap_entry", head="pagemap_head")
     path = folder / f"pages-{head.pages_id}.img"

@@ -17,7 +17,7 @@ from blake3 import blake3
 from cw_snapshot.snapshot.criu.images import O_ACCMODE
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Runs
-from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, Descriptor, Mapping
+from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE, Descriptor, Mapping
 
 _READ_BYTES = 16 << 20
 """Bytes read between two deadline checks; takes 10 ms."""
@@ -47,8 +47,8 @@ class CarriedBytes:
             at = 0
             while at < size and (data := _next_data(fd, at)) is not None:
                 # Whole pages: the blocks of a disk may be smaller.
-                at = min(size, -(-os.lseek(fd, data, os.SEEK_HOLE) // PAGE_SIZE) * PAGE_SIZE)
-                for offset in range(data // PAGE_SIZE * PAGE_SIZE, at, _READ_BYTES):
+                at = min(size, -(-os.lseek(fd, data, os.SEEK_HOLE) // STORED_PAGE) * STORED_PAGE)
+                for offset in range(data // STORED_PAGE * STORED_PAGE, at, _READ_BYTES):
                     in_time()
                     parts.append((offset, os.pread(fd, min(_READ_BYTES, at - offset), offset)))
         finally:
@@ -80,7 +80,7 @@ class CarriedBytes:
         return hasher.hexdigest()
 
     def runs(self) -> Runs:
-        return [(start, -(-len(data) // PAGE_SIZE) * PAGE_SIZE) for start, data in self._parts]
+        return [(start, -(-len(data) // STORED_PAGE) * STORED_PAGE) for start, data in self._parts]
 
     def read_into(self, start: int, buffer: memoryview) -> None:
         done = 0

@@ -18,8 +18,10 @@ from cw_snapshot.errors import CwError, ExitCode
 PROC = Path("/proc")
 _READ_BYTES = 1 << 14
 _TICKS = os.sysconf("SC_CLK_TCK")
-PAGE_SIZE = 4096
-"""Bytes; x86_64 has no other base page size."""
+PAGE_SIZE = os.sysconf("SC_PAGE_SIZE")
+"""Bytes: 4 KiB on x86_64; 4, 16 or 64 KiB on aarch64."""
+STORED_PAGE = 4096
+"""Bytes of a repository's page, on every machine. Files are padded to it, and sinks get multiples of it."""
 
 
 class ProcessGoneError(CwError):

@@ -89,6 +89,10 @@ class Ranges:
         below: Addresses = total - np.maximum(np.concatenate([[0], self.ends])[begun] - addresses, 0)
         return below
 
+    def widened(self, block: int) -> Ranges:
+        """Every aligned block that it touches; `block` is a power of two."""
+        return Ranges.between(self.starts & -block, self.ends + block - 1 & -block)
+
     def cut(self, block: int) -> Iterator[tuple[int, int]]:
         """Its (start, end), cut at every multiple of `block`."""
         for start, end in self:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Protocol
 
 from cw_snapshot.snapshot.kernel.pagemap import Runs
-from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
+from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
 from cw_snapshot.snapshot.memory.pages import ProcessPages
 
 _COPY_BYTES = 1 << 20
@@ -35,8 +35,8 @@ class FileBytes:
         self.size = path.stat().st_size
 
     def runs(self) -> Runs:
-        pages = -(-self.size // PAGE_SIZE)
-        return [(0, pages * PAGE_SIZE)] if pages else []
+        pages = -(-self.size // STORED_PAGE)
+        return [(0, pages * STORED_PAGE)] if pages else []
 
     def read_into(self, start: int, buffer: memoryview) -> None:
         if self._fd < 0:

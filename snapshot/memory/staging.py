@@ -19,6 +19,7 @@ from pathlib import Path
 
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, STORED_PAGE
 from cw_snapshot.snapshot.kernel.vm_io import Piece, ProcessMemory, UnwritableError
 from cw_snapshot.snapshot.memory import adoption, windows
 from cw_snapshot.snapshot.memory.adoption_table import AdoptionFailedError, Step, StepTable
@@ -140,7 +141,8 @@ class Staging:
         for borrower, lent in list(target.lent.items()):  # copy on write
             for before in self._read(target, lent & ranges):
                 self.write(borrower, before)
-        target.written.add(ranges)
+        # A repository leaves out the zero parts of a larger page.
+        target.written.add(ranges if PAGE_SIZE == STORED_PAGE else ranges.widened(PAGE_SIZE))
         return lambda: self._into.write([(start + target.shift, data) for start, data in pieces])
 
     def _unshare(self, pid: int, ranges: Ranges) -> None:

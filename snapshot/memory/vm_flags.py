@@ -19,6 +19,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import Vma
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
 
 _MAGIC = b"CWVFLG01"
 _HEADER = struct.Struct("<8sII")
@@ -109,7 +110,7 @@ def put_right(folder: Path, ns_pid: int, shadow: Flags, saved: Collection[tuple[
         if not vma.carried:
             continue
         # criu moves the start of a stack down by its hidden guard page.
-        text = shadow.get((vma.start, vma.end)) or shadow.get((vma.start + 4096, vma.end))
+        text = shadow.get((vma.start, vma.end)) or shadow.get((vma.start + PAGE_SIZE, vma.end))
         if text is None and (vma.start, vma.end) in saved:
             continue
         if text is None:

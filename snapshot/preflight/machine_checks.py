@@ -20,7 +20,7 @@ from cw_snapshot.snapshot.criu.binary import Criu, find_criu, rpc
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.backend import AmdBackend, GpuBackend, Needs
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import procfs, rseq
 from cw_snapshot.snapshot.kernel.pagemap import supported_categories
 from cw_snapshot.snapshot.native import native_dir
 from cw_snapshot.snapshot.work_folder import why_unsafe
@@ -28,6 +28,7 @@ from cw_snapshot.snapshot.work_folder import why_unsafe
 _TIMEOUT_SECONDS = 30
 _TMPFS_LEAST = 256 << 20
 _PIDS_LEAST = 4096
+_TESTED_PAGE_SIZES = (4 << 10, 16 << 10)
 _DRIVERS: dict[type[GpuBackend], Path] = {
     CudaBackend: Path("/proc/driver/nvidia"),
     AmdBackend: Path("/dev/kfd"),
@@ -101,6 +102,20 @@ def check_native() -> Finding:
         return _ok("native", f"native parts in {native_dir()}")
     except NativePartsMissingError as error:
         return _fail("native", error.message, fix=error.fix)
+
+
+def check_platform() -> Iterable[Finding]:
+    """The limits of docs/platforms.md that apply here."""
+    kernel = f"kernel {platform.release()}"
+    if rseq.hidden():
+        what = "jobs that use restartable sequences, as glibc 2.35 and newer do by default, can't be taken"
+        yield _warn("rseq", what, kernel, rseq.FIX)
+    if procfs.PAGE_SIZE not in _TESTED_PAGE_SIZES:
+        what = f"cw-snapshot is tested with pages of 4 and 16 KiB, not {procfs.PAGE_SIZE >> 10} KiB"
+        yield _warn("page-size", what, kernel, "restore a snapshot of your job before you rely on it")
+    if any(name.startswith("sme") for name in platform_facts.cpu_instructions()):
+        what = "criu does not keep SME registers: a take can corrupt a job that uses them"
+        yield _warn("sme", what, "/proc/cpuinfo Features: sme", "boot with arm64.nosme")
 
 
 def check_pagemap_scan() -> Finding:
@@ -275,6 +290,7 @@ def all_checks() -> list[Finding]:
         check_seccomp,
         check_native,
         check_criu,
+        check_platform,
         check_pagemap_scan,
         check_time_namespaces,
         check_nftables,

@@ -19,7 +19,7 @@ from cw_snapshot.snapshot.files import linked as linked_files
 from cw_snapshot.snapshot.files import lost_state, terminals, watches
 from cw_snapshot.snapshot.findings import Finding, Severity, together
 from cw_snapshot.snapshot.gpu.backend import AmdBackend, Needs
-from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import procfs, rseq
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, scan_finds_guards
 from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts as ProcessFacts
 from cw_snapshot.snapshot.kernel.process_facts import gather as gather
@@ -111,6 +111,9 @@ def _about_process(one: ProcessFacts, criu: Criu) -> Iterator[Finding]:
             "turn it off (DeepSpeed: offload to `cpu`, not `nvme`; MySQL: innodb_use_native_aio=0), or use "
             "`--force` when you know that no request is in flight",
         )
+    if rseq.hidden() and rseq.used_by(one.member.pid, (m.name for m in one.mappings)):
+        what = "the job's glibc uses restartable sequences, which criu can't dump before kernel 5.13"
+        yield _refuse("rseq", what, f"{who}, kernel {os.uname().release}", rseq.FIX)
     yield from watches.findings(one)
     yield from lost_state.findings(one)
     yield from short_transfers.findings(one)

@@ -14,12 +14,14 @@ from collections.abc import Iterator
 
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
 
-# x86_64 numbers (asm/unistd_64.h).
-_SENDS = {1: "write", 20: "writev", 40: "sendfile", 44: "send", 46: "sendmsg"}
-_RECEIVES = {45: "recv", 47: "recvmsg"}
-_FLAGS_ARGUMENT = {44: 3, 45: 3, 46: 2, 47: 2}
+_SENDS = {call_number(n): n.removesuffix("to") for n in ("write", "writev", "sendfile", "sendto", "sendmsg")}
+_RECEIVES = {call_number("recvfrom"): "recv", call_number("recvmsg"): "recvmsg"}
+_FLAGS_ARGUMENT = {
+    call_number(name): at for name, at in {"sendto": 3, "recvfrom": 3, "sendmsg": 2, "recvmsg": 2}.items()
+}
 
 
 def findings(one: ProcessFacts) -> Iterator[Finding]:

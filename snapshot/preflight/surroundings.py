@@ -10,6 +10,7 @@ from dataclasses import replace
 from cw_snapshot.snapshot import containers, platform_facts
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Member, Tree
 
@@ -22,8 +23,8 @@ _NAMESPACES = {
     "ipc": "ipc",
 }
 
-# x86_64 numbers (asm/unistd_64.h) and flags (linux/wait.h).
-_WAIT4, _WAITID = 61, 247
+_WAIT4, _WAITID = call_number("wait4"), call_number("waitid")
+# Flags of linux/wait.h.
 _WUNTRACED = 2
 """WSTOPPED has the same value."""
 _P_PID = 1

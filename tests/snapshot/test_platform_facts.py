@@ -9,7 +9,7 @@ import pytest
 from cw_snapshot.snapshot import containers
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.findings import Severity
-from cw_snapshot.snapshot.platform_facts import differences, facts
+from cw_snapshot.snapshot.platform_facts import differences, facts, instructions_in
 
 
 def criu(*version: int) -> Criu:
@@ -49,3 +49,21 @@ def test_a_container_s_job_is_refused_on_a_host(
     then.pop("container", None)
     monkeypatch.setattr(containers, "inside", lambda: inside)
     assert ("container" in [f.code for f in differences(then | recorded, criu(4, 2))]) == refused
+
+
+@pytest.mark.parametrize(
+    ("recorded", "code"),
+    [
+        ({"machine": "riscv64", "instructions": ["zba"], "page_size": "8192"}, "machine"),
+        ({"page_size": "8192"}, "page-size"),
+        ({"sve_bits": "2048"}, "cpu-features"),
+    ],
+)
+def test_another_kind_of_machine_is_refused_for_one_reason(recorded: dict[str, object], code: str) -> None:
+    found = differences(facts(criu(4, 2)) | recorded, criu(4, 2))
+    assert [(f.code, f.severity) for f in found if f.code != "cap-sys-time"] == [(code, Severity.REFUSAL)]
+
+
+def test_instructions_of_both_architectures() -> None:
+    assert instructions_in("processor\t: 0\nflags\t\t: fpu avx2 hypervisor\n") == {"avx2"}
+    assert instructions_in("processor\t: 0\nFeatures\t: fp evtstrm sve2 paca\n") == {"fp", "sve2", "paca"}

@@ -1,0 +1,34 @@
+"""What differs between x86_64 and aarch64."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+ARM = os.uname().machine == "aarch64"
+
+_NUMBERS = {
+    "write": (1, 64),
+    "writev": (20, 66),
+    "sendfile": (40, 71),
+    "sendto": (44, 206),
+    "recvfrom": (45, 207),
+    "sendmsg": (46, 211),
+    "recvmsg": (47, 212),
+    "wait4": (61, 260),
+    "waitid": (247, 95),
+}
+"""asm/unistd_64.h and asm-generic/unistd.h. Numbers from 424 up are the same everywhere."""
+
+
+def call_number(name: str) -> int:
+    """The number of a system call on this machine."""
+    return _NUMBERS[name][ARM]
+
+
+def sve_bits() -> int:
+    """The length of a new process's SVE vectors; 0 without SVE (Documentation/arch/arm64/sve.rst)."""
+    try:
+        return 8 * int(Path("/proc/sys/abi/sve_default_vector_length").read_text())
+    except FileNotFoundError:
+        return 0

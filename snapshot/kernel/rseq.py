@@ -1,0 +1,46 @@
+"""Restartable sequences on kernels that can't show them to criu.
+
+glibc 2.35 and newer register one for every thread. criu reads it with PTRACE_GET_RSEQ_CONFIGURATION, new in
+Linux 5.13, and fails the dump where that is missing (criu/cr-dump.c, check_thread_rseq).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from cw_snapshot.snapshot.kernel.procfs import PROC
+
+_TUNABLE = "glibc.pthread.rseq"
+_OFF = f"{_TUNABLE}=0"
+FIX = f"start the job with `cw-snapshot run` or with GLIBC_TUNABLES={_OFF}, or use kernel 5.13 or newer"
+
+
+def hidden() -> bool:
+    """Whether this kernel is too old."""
+    return [int(part) for part in re.findall(r"\d+", os.uname().release)[:2]] < [5, 13]
+
+
+def job_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """What to add to a new job's environment. The user's own choice stands."""
+    tunables = environment.get("GLIBC_TUNABLES", "")
+    if not hidden() or f"{_TUNABLE}=" in tunables:
+        return {}
+    return {"GLIBC_TUNABLES": f"{tunables}:{_OFF}".lstrip(":")}
+
+
+def used_by(pid: int, mapped: Iterable[str]) -> bool:
+    """Whether a process, which maps these files, has a glibc that registers them; False if we can't tell."""
+    process = PROC / str(pid)
+    loaders = (Path(f"{process}/root{path}") for path in mapped if Path(path).name.startswith("ld-"))
+    try:
+        environment = (process / "environ").read_bytes()
+        # setproctitle wipes the environment.
+        if _OFF.encode() in environment or (environment and b"=" not in environment):
+            return False
+        # The names of the tunables are in the loader, or in a static program itself.
+        return _TUNABLE.encode() in next(loaders, process / "exe").read_bytes()
+    except OSError:
+        return False
