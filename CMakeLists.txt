@@ -12,7 +12,15 @@ set(CMAKE_C_VISIBILITY_PRESET hidden)
 set(CMAKE_CXX_STANDARD 17)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
 set(CMAKE_CXX_VISIBILITY_PRESET hidden)
-add_compile_options(-Wall -Wextra -Werror)
+add_compile_options(-Wall -Wextra)
+# A new warning of a user's compiler must not stop `pip install`.
+if(NOT SKBUILD_STATE STREQUAL "wheel")
+  add_compile_options(-Werror)
+else()
+  # A function that this libc lacks must fail the build, not a take.
+  add_link_options(-Wl,-z,defs)
+endif()
+link_libraries(${CMAKE_DL_LIBS})
 
 file(STRINGS pyproject.toml version REGEX "^version = " LIMIT_COUNT 1)
 string(REGEX REPLACE "^version = \"(.*)\"" "\\1" version "${version}")
@@ -25,3 +33,8 @@ include(criu_cow_c/routes.cmake)
 add_subdirectory(cuda_ckpt_c)
 add_subdirectory(nccl_net_c)
 add_subdirectory(storage_c)
+
+# Of what a release links in or ships (packaging/wheels.py).
+if(CW_LICENCES)
+  install(DIRECTORY ${CW_LICENCES}/ DESTINATION cw_snapshot/native/licenses)
+endif()

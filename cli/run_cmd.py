@@ -12,6 +12,7 @@ from cw_snapshot.cli.start_options import start_options, tell_start
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
 from cw_snapshot.coordinator.records.jobs import JobState, wait
 from cw_snapshot.errors import ExitCode, UsageError
+from cw_snapshot.snapshot.criu.binary import CriuMissingError, find_criu
 
 
 @command(
@@ -62,6 +63,7 @@ def run_command(
         raise UsageError(what="--interface chooses among those of --nodes; give both")
     _refuse_if_on_nodes(context, request.job)
     record = start_job(store, request, environment)
+    _warn_without_criu(record.id)
     document = {"job": record.id, "incarnation": record.incarnation, "pid": record.init, "log": record.log}
     started = f"{record.id} runs below pid {record.init}, log {record.log}"
     context.emit("run", document, lambda: click.echo(started))
@@ -74,6 +76,13 @@ def run_command(
         return int(ExitCode.ABORTED)
     note(f"{record.id} {view.describe()}")
     return int(ExitCode.INTERNAL) if view.state is JobState.LOST else view.exit_code or 0
+
+
+def _warn_without_criu(job: str) -> None:
+    try:
+        find_criu()
+    except (CriuMissingError, OSError) as error:
+        note(f"warning: job {job} runs, but can't be snapshotted until criu is installed.\n{error}")
 
 
 def _refuse_if_on_nodes(context: Context, job: str) -> None:

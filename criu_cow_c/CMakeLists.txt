@@ -15,7 +15,8 @@ add_executable(cw-init init.c init_options.c io_uring_filter.c others.c safe_ope
 
 # Part of the job and of its snapshots: it must not depend on this machine's libc.
 add_executable(cw-ranks ranks.c)
-target_link_options(cw-ranks PRIVATE -static)
+target_compile_options(cw-ranks PRIVATE ${CW_STATIC_OPTIONS})
+target_link_options(cw-ranks PRIVATE -static ${CW_STATIC_OPTIONS})
 
 add_library(cw_bind_aside MODULE bind_aside.c)
 set_target_properties(cw_bind_aside PROPERTIES PREFIX "")

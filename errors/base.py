@@ -111,7 +111,7 @@ class SystemFailedError(CwError):
 class NativePartsMissingError(CwError):
     """The native parts of cw-snapshot are not installed in {folder}, or are incomplete.
 
-    Fix: install the package again: `scripts/setup` in a source folder, else `pip install .`. A source folder
+    Fix: install the wheel, bundle or package again; in a source folder, run `scripts/setup`. A source folder
     on PYTHONPATH is not enough.
     """
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from cw_snapshot.lab import namespaces
 from cw_snapshot.lab.plan import LabPlan, Node
+from cw_snapshot.snapshot.native import tool
 
 _HOSTS = Path("/etc/hosts")
 _BECOME = f'hostname "$1" && mount --no-mtab --bind "$2" {_HOSTS} && shift 2 && exec "$@"'
@@ -35,6 +36,6 @@ def entering(plan: LabPlan, folder: Path, node: Node) -> list[str]:
         temporary.write_bytes(os.fsencode(hosts(plan, os.fsdecode(_HOSTS.read_bytes()))))
         temporary.chmod(0o644)  # jobs of any user read it
         temporary.replace(path)
-    apart = ["unshare", "--uts", "--mount", "--propagation=slave", "--"]
+    apart = [tool("unshare"), "--uts", "--mount", "--propagation=slave", "--"]
     # Not sh: dash drops variables whose names it could not use itself.
     return [*namespaces.entering(node.namespace), *apart, "bash", "-c", _BECOME, "lab", node.name, str(path)]

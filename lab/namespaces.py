@@ -12,6 +12,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.native import tool
 
 FOLDER = Path("/run/netns")
 """Where `ip netns` binds named namespaces (ip-netns(8))."""
@@ -38,7 +39,7 @@ class NamespaceBusyError(CwError):
 
 def ip(*words: str) -> str:
     """Run `ip` once; returns its output."""
-    return run(["ip", *words])
+    return run([tool("ip"), *words])
 
 
 def batch(commands: Iterable[str], *, namespace: str | None = None) -> None:
@@ -47,7 +48,7 @@ def batch(commands: Iterable[str], *, namespace: str | None = None) -> None:
     :raises IpFailedError: at the first failure; earlier commands took effect.
     """
     where = ["-n", namespace] if namespace else []
-    run(["ip", *where, "-batch", "-"], "\n".join(commands) + "\n")
+    run([tool("ip"), *where, "-batch", "-"], "\n".join(commands) + "\n")
 
 
 def run(command: Sequence[str], given: str = "") -> str:
@@ -81,7 +82,7 @@ def exists(name: str) -> bool:
 def entering(name: str) -> list[str]:
     """The argv prefix that runs a command in a namespace. Not `ip netns exec`: that makes a mount namespace,
     which breaks dumps."""
-    return ["nsenter", f"--net={FOLDER / name}", "--"]
+    return [tool("nsenter"), f"--net={FOLDER / name}", "--"]
 
 
 def delete(names: Iterable[str]) -> None:

@@ -1,8 +1,10 @@
-"""Locating the C parts."""
+"""Locating the C parts, and the outside programs that we use."""
 
 from __future__ import annotations
 
+import ctypes
 import os
+import sys
 import sysconfig
 from pathlib import Path
 
@@ -44,3 +46,43 @@ def adoption_library() -> Path:
 def net_plugin() -> Path:
     """The NCCL net plugin that survives dead links."""
     return native_dir() / "libnccl-net-cwsnap.so"
+
+
+def bundle_dir() -> Path:
+    """The folder of our own criu. `CW_SNAPSHOT_CRIU_BUNDLE` names another one."""
+    override = os.environ.get("CW_SNAPSHOT_CRIU_BUNDLE")
+    return Path(override).expanduser() if override else Path(sys.prefix) / "lib" / "cw-snapshot" / "criu"
+
+
+def loader_in(folder: Path) -> Path:
+    """The ld.so of a folder like :func:`bundle_dir`. The libraries are beside it."""
+    machine = os.uname().machine
+    name = "ld-linux-aarch64.so.1" if machine == "aarch64" else "ld-linux-x86-64.so.2"
+    return folder / "usr/lib" / f"{machine}-linux-gnu" / name
+
+
+def search_path() -> list[str]:
+    """PATH without relative folders, then the system's folders: cron and sudo may leave sbin out."""
+    folders = [*os.get_exec_path(), "/usr/local/sbin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"]
+    return [folder for folder in dict.fromkeys(folders) if folder.startswith("/")]
+
+
+def tool(name: str, path: str | None = None) -> str:
+    """This machine's nft, ip, nsenter or unshare; else the one that came with our criu; else `name`.
+
+    :param path: where to look instead of :func:`search_path`.
+    """
+    folders = [*(path.split(":") if path else search_path()), str(bundle_dir().absolute())]
+    files = (Path(folder, name) for folder in folders)
+    return str(next((file for file in files if os.access(file, os.X_OK) and file.is_file()), name))
+
+
+def with_library(library: str, command: list[str]) -> list[str]:
+    """`command`, started with our criu's libraries if this machine lacks `library`."""
+    try:
+        ctypes.CDLL(library)
+    except OSError:
+        loader = loader_in(bundle_dir().absolute())
+        if loader.with_name(library).exists():
+            return [str(loader), "--library-path", str(loader.parent), *command]
+    return command

@@ -17,6 +17,7 @@ from enum import Enum
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.native import tool
 
 _KERNELS_OWN = frozenset(
     [
@@ -173,7 +174,11 @@ def own_addresses(addresses: Iterable[str]) -> None:
         f"address add {address}/{128 if ':' in address else 32} dev lo" for address in sorted(set(addresses))
     ]
     done = subprocess.run(
-        ["ip", "-batch", "-"], input="\n".join(lines) + "\n", capture_output=True, text=True, check=False
+        [tool("ip"), "-batch", "-"],
+        input="\n".join(lines) + "\n",
+        capture_output=True,
+        text=True,
+        check=False,
     )
     if done.returncode:
         raise NotIsolatedError(why=done.stderr.strip())

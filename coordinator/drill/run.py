@@ -40,6 +40,7 @@ from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import TreeGoneError
 from cw_snapshot.snapshot.kernel.tree import find as find_tree
+from cw_snapshot.snapshot.native import tool
 from cw_snapshot.storage.commit import Commit
 from cw_snapshot.storage.repository import Repository
 
@@ -93,7 +94,7 @@ def die_first(pids: Iterable[int]) -> None:
 def isolated_command(words: Sequence[str]) -> list[str]:
     """The argv that runs a command as pid 1, so that its exit kills all other processes."""
     options = ["--mount", "--propagation=private", "--pid", "--mount-proc", "--fork", "--kill-child"]
-    return ["unshare", *options, "--", *words]
+    return [tool("unshare"), *options, "--", *words]
 
 
 def drill(

@@ -5,11 +5,16 @@ from __future__ import annotations
 import json
 import subprocess
 
+from cw_snapshot.snapshot.native import tool
+
 
 def addresses() -> dict[str, list[str]]:
     """Global addresses in text form, by interface; loopback and link-local ones are left out."""
     done = subprocess.run(
-        ["ip", "-json", "address", "show", "scope", "global"], capture_output=True, text=True, check=True
+        [tool("ip"), "-json", "address", "show", "scope", "global"],
+        capture_output=True,
+        text=True,
+        check=True,
     )
     return {
         interface["ifname"]: found

@@ -17,6 +17,7 @@ from functools import partial
 from cw_snapshot.snapshot.guard import JobHarmedError, recover, roots_of
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows import find_shadows, looks_like_shadow
+from cw_snapshot.snapshot.native import tool
 from cw_snapshot.snapshot.network import routes
 from cw_snapshot.snapshot.work_folder import abandoned_folders, folders_in_use
 
@@ -100,7 +101,11 @@ def _criu_tables() -> list[str]:
     """Tables in our network namespace that criu made to lock connections."""
     try:
         done = subprocess.run(
-            ["nft", "list", "tables"], capture_output=True, text=True, timeout=_TIMEOUT_SECONDS, check=False
+            [tool("nft"), "list", "tables"],
+            capture_output=True,
+            text=True,
+            timeout=_TIMEOUT_SECONDS,
+            check=False,
         )
     except (OSError, subprocess.TimeoutExpired):
         return []
@@ -109,4 +114,4 @@ def _criu_tables() -> list[str]:
 
 
 def _delete_table(name: str) -> None:
-    subprocess.run(["nft", "delete", "table", "inet", name], timeout=_TIMEOUT_SECONDS, check=False)
+    subprocess.run([tool("nft"), "delete", "table", "inet", name], timeout=_TIMEOUT_SECONDS, check=False)

@@ -1,7 +1,7 @@
-"""Finding a criu that works: the system's when it is new enough, else the private bundle.
+"""Finding a criu that works: the private bundle, else the system's when it is new enough.
 
 The bundle is Debian's criu package with the libraries it needs, unpacked into one folder and
-started through that folder's own dynamic loader; see `scripts/criu-bundle`.
+started through that folder's own dynamic loader; see packaging/runtime.py.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -19,6 +20,7 @@ from types import ModuleType
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.native import bundle_dir, loader_in, search_path, tool
 
 MINIMUM = (4, 1)
 """Oldest criu whose callbacks, nftables lock and PAGEMAP_SCAN use we know to work."""
@@ -29,14 +31,14 @@ GUARDS_SINCE = (4, 2)
 LOG_LEVEL = 2
 """criu's log level. 2 logs errors and warnings; 4 logs every step and adds 3 ms per process to the pause."""
 
-_MULTIARCH = "x86_64-linux-gnu"
 _CHECK_SECONDS = 30
 
 
 class CriuMissingError(CwError):
     """No criu >= 4.1 with its Python package was found.
 
-    Fix: run `scripts/setup`, or install criu >= 4.1 and pycriu (python3-pycriu or python3-criu).
+    Fix: run `cw-snapshot setup-criu BUNDLE` with the path or URL of a release's .tar.zst file, or install
+    criu >= 4.1 and pycriu (python3-pycriu or python3-criu). In a source folder, `scripts/setup` does it.
     """
 
     exit_code = ExitCode.REFUSED
@@ -81,16 +83,12 @@ class Criu:
         command = self.command("check")
         # criu wants to write kernel.ns_last_pid. Containers make /proc/sys read-only, but restores run with a
         # /proc of their own (cw-init), so the check gets one too.
-        if os.statvfs("/proc/sys/kernel").f_flag & os.ST_RDONLY and shutil.which("unshare"):
-            command = ["unshare", "--mount-proc", "--", *command]
+        if os.statvfs("/proc/sys/kernel").f_flag & os.ST_RDONLY and (
+            unshare := shutil.which(tool("unshare"))
+        ):
+            command = [unshare, "--mount-proc", "--", *command]
         done = subprocess.run(command, capture_output=True, text=True, timeout=_CHECK_SECONDS, check=False)
         return done.returncode == 0, (done.stdout + done.stderr).strip()
-
-
-def bundle_dir() -> Path:
-    """The private bundle. `CW_SNAPSHOT_CRIU_BUNDLE` names another one."""
-    override = os.environ.get("CW_SNAPSHOT_CRIU_BUNDLE")
-    return Path(override).expanduser() if override else Path(sys.prefix) / "lib" / "cw-snapshot" / "criu"
 
 
 def _version(command: list[str]) -> tuple[int, ...] | None:
@@ -110,22 +108,39 @@ def find_pycriu(binary: Path) -> Path | None:
         return [folder for prefix in prefixes for folder in sorted(prefix.glob("lib*/python3*/*-packages"))]
 
     ours = [folder for folder in map(Path, sys.path) if folder.is_absolute()]
-    folders = [*under(binary.resolve().parent.parent), *ours, *under(Path("/usr/local"), Path("/usr"))]
+    prefix = binary.resolve().parent.parent
+    beside = [*under(prefix), prefix / "lib"]  # installed, or still in the folder where it was built
+    folders = [*beside, *ours, *under(Path("/usr/local"), Path("/usr"))]
     return next((f / "pycriu" for f in folders if (f / "pycriu/rpc_pb2.py").is_file()), None)
 
 
+def _on_path() -> Iterator[Criu | str]:
+    """Each criu on PATH, or why it is of no use."""
+    seen = set()
+    for binary in (Path(folder, "criu") for folder in search_path()):
+        if not shutil.which(binary) or (real := binary.resolve()) in seen:
+            continue
+        seen.add(real)
+        if bundled := bundled_criu(real.parent):  # its script; we must preload into criu, not into a shell
+            yield bundled
+        elif not (version := _version([str(binary), "--version"])):
+            yield f"{binary} does not start"
+        elif version < MINIMUM:
+            yield f"{binary} is version {'.'.join(map(str, version))}"
+        elif pycriu := find_pycriu(binary):
+            yield Criu(binary, version, pycriu)
+        else:
+            yield f"no pycriu was found for {binary}"
+
+
 def system_criu() -> Criu | None:
-    """The criu on PATH when it is new enough and its pycriu is installed."""
-    binary = shutil.which("criu")
-    if not binary or not (pycriu := find_pycriu(Path(binary))):
-        return None
-    version = _version([binary, "--version"])
-    return Criu(Path(binary), version, pycriu) if version and version >= MINIMUM else None
+    """The first criu on PATH that is new enough and whose pycriu is installed."""
+    return next((found for found in _on_path() if isinstance(found, Criu)), None)
 
 
 def bundled_criu(folder: Path) -> Criu | None:
     """The criu unpacked in `folder`, when it starts and is new enough."""
-    loader = folder / "usr/lib" / _MULTIARCH / "ld-linux-x86-64.so.2"
+    loader = loader_in(folder)
     candidate = Criu(
         binary=folder / "usr/sbin/criu",
         version=(0,),
@@ -140,15 +155,21 @@ def bundled_criu(folder: Path) -> Criu | None:
     return Criu(candidate.binary, version, candidate.pycriu, loader)
 
 
+def usable_criu() -> Criu | None:
+    """A bundle that was named or installed wins over the system's criu."""
+    return bundled_criu(bundle_dir()) or system_criu()
+
+
 @cache
 def find_criu() -> Criu:
-    """The criu to use: a bundle that was named or installed wins over the system's."""
-    found = bundled_criu(bundle_dir()) or system_criu()
+    """The criu to use.
+
+    :raises CriuMissingError: with what is wrong with each one that was found.
+    """
+    found = usable_criu()
     if found is None:
-        binary = shutil.which("criu")
-        alone = binary and not find_pycriu(Path(binary))
-        why = f"no pycriu was found for {binary}" if alone else "no usable criu on PATH"
-        raise CriuMissingError(evidence=[f"no usable bundle in {bundle_dir()}", why])
+        why = list(map(str, _on_path())) or ["no criu on PATH"]
+        raise CriuMissingError(evidence=[f"no usable bundle in {bundle_dir()}", *why])
     return found
 
 

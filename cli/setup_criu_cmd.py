@@ -1,0 +1,49 @@
+"""`cw-snapshot setup-criu`: give an installation made by pip its criu."""
+
+from __future__ import annotations
+
+import re
+
+import click
+
+from cw_snapshot.cli.command import Context, command, settings_options
+from cw_snapshot.errors import ExitCode, UsageError
+from cw_snapshot.snapshot.criu.binary import find_criu, usable_criu
+from cw_snapshot.snapshot.native import bundle_dir
+
+
+@command(
+    "setup-criu",
+    ExitCode.REFUSED,
+    ExitCode.INTEGRITY,
+    meanings={
+        ExitCode.OK: "criu was installed, or was there",
+        ExitCode.REFUSED: "refused; nothing was installed",
+        ExitCode.INTEGRITY: "a wrong checksum, or no bundle for this machine; nothing was installed",
+    },
+)
+@settings_options()
+@click.argument("bundle", required=False, type=click.Path(readable=False))
+@click.option("--sha256", metavar="HEX", help="BUNDLE's checksum. Default: from SHA256SUMS beside it.")
+@click.option("--force", is_flag=True, help="Install it even if there is a criu; ours is then used.")
+def setup_criu_command(context: Context, bundle: str | None, sha256: str | None, force: bool) -> None:
+    """Install criu from a release's bundle, unless this machine has criu 4.1 or newer with pycriu.
+
+    BUNDLE is the path or URL of cw-snapshot-VERSION-linux-ARCH.tar.zst. criu, nft and ip go into this Python
+    environment, or into the folder that CW_SNAPSHOT_CRIU_BUNDLE names. Only installations made by pip need
+    this.
+    """
+    from cw_snapshot.snapshot.criu.install import install
+
+    if sha256 is not None and not re.fullmatch(r"[0-9a-fA-F]{64}", sha256):
+        raise UsageError(what="--sha256 takes 64 hexadecimal digits")
+    if force and not bundle:
+        raise UsageError(what="--force needs BUNDLE")
+    installed = False
+    if bundle and (force or usable_criu() is None):
+        install(bundle, sha256, bundle_dir())
+        installed = True
+    criu = find_criu()
+    said = f"criu {criu.version_text} is {'now' if installed else 'already'} at {criu.binary}"
+    document = {"installed": installed, "criu": str(criu.binary), "criu_version": criu.version_text}
+    context.emit("setup-criu", document, lambda: click.echo(f"{said}; `cw-snapshot doctor` checks it"))
