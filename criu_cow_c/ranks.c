@@ -71,6 +71,11 @@ static void start_rank(int local, long node_rank, long nnodes, char **command)
 	set_number("LOCAL_WORLD_SIZE", ranks);
 	set_number("GROUP_RANK", node_rank);
 	execvp(command[0], command);
+	if (errno == ENOEXEC) {
+		/* A script without #!, which musl does not hand to the shell. Our own arguments make room. */
+		memcpy(command - 3, (char *[]){ "sh", "-c", "exec \"$0\" \"$@\"" }, 3 * sizeof(*command));
+		execv("/bin/sh", command - 3);
+	}
 	fprintf(stderr, "cw-ranks: %s: %s\n", command[0], strerror(errno));
 	_exit(127);
 }

@@ -10,6 +10,7 @@ from cw_snapshot.snapshot import containers
 from cw_snapshot.snapshot.containers import MountNamespace, Namespace, UserNamespace
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.native import tool
 from cw_snapshot.snapshot.preflight.rules import PreflightRefusedError
 
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
@@ -36,7 +37,7 @@ class Entrance:
     def command(self, criu: Criu, preload: Path | None) -> list[str]:
         """The command line of `criu swrk`, still without the descriptor number."""
         options = [f"{_NSENTER[n.kind]}={n.path}" for n in self.namespaces if not n.is_ours]
-        entering = ["nsenter", *options, "--"] if options else []
+        entering = [tool("nsenter", _PATH), *options, "--"] if options else []
         return [*entering, *criu.command("swrk", preload=preload)]
 
     def environment(self, runtime_dir: Path) -> dict[str, str]:

@@ -132,7 +132,7 @@ as root restores the job without cw-snapshot. The script lives as long as the jo
 interrupted or gets a SIGTERM; `setsid ./restore.sh &` leaves both in the background.
 
 It needs util-linux{nft}, and criu {criu} or newer. If your distribution's criu is older,
-`scripts/criu-bundle /opt/criu` in cw-snapshot's sources unpacks one, and `CRIU=/opt/criu/criu` names it.
+cw-snapshot's bundle has one: `CRIU=/opt/cw-snapshot/lib/cw-snapshot/criu/criu` names it.
 You also need:
 
 

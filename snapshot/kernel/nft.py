@@ -10,6 +10,8 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
+from cw_snapshot.snapshot.native import tool
+
 NETLINK_NETFILTER = 12
 _HIGHEST_DESCRIPTOR = 900
 """libnftables calls select(2) on its socket, which aborts at descriptor 1024."""
@@ -79,7 +81,9 @@ def tables() -> list[tuple[str, str]]:
 
 def _run(commands: str) -> str:
     try:
-        done = subprocess.run(["nft", "-f", "-"], input=commands, capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            [tool("nft"), "-f", "-"], input=commands, capture_output=True, text=True, check=False
+        )
     except OSError as error:
         raise NftError(error.strerror) from error
     if done.returncode:

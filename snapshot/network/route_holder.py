@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from cw_snapshot.snapshot.kernel import nft
-from cw_snapshot.snapshot.native import program
+from cw_snapshot.snapshot.native import program, with_library
 from cw_snapshot.snapshot.network import route_records, route_rules
 from cw_snapshot.snapshot.network.route_records import Record
 
@@ -50,6 +50,7 @@ class Holder:
                 fds.append(os.pidfd_open(pid))
                 opened.callback(os.close, fds[-1])
             command = [program("cw-routes"), self.table, str(self._folder), *map(str, fds)]
+            command = with_library("libnftables.so.1", command)
             done = subprocess.run(command, pass_fds=fds, env={}, capture_output=True, text=True, check=False)
         if done.returncode:
             raise OSError(done.stderr.strip() or f"cw-routes: exit status {done.returncode}")

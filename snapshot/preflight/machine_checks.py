@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.gpu.backend import AmdBackend, GpuBackend, Needs
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel import procfs, rseq
 from cw_snapshot.snapshot.kernel.pagemap import supported_categories
-from cw_snapshot.snapshot.native import native_dir
+from cw_snapshot.snapshot.native import native_dir, tool
 from cw_snapshot.snapshot.work_folder import why_unsafe
 
 _TIMEOUT_SECONDS = 30
@@ -186,13 +186,13 @@ def _criu_features(criu: Criu) -> Iterable[Finding]:
 
 
 def check_nftables() -> Finding:
-    nft = shutil.which("nft")
+    nft = shutil.which(tool("nft"))
     if nft is None:
         return _warn(
             "nftables",
             "the nft program is missing: jobs with TCP connections can't be restored, and tables left by a "
             "dead criu can't be found and removed",
-            fix="apt-get install nftables",
+            fix="install the package nftables",
         )
     done = subprocess.run(
         [nft, "list", "tables"], capture_output=True, text=True, timeout=_TIMEOUT_SECONDS, check=False
@@ -208,8 +208,8 @@ def check_nftables() -> Finding:
 
 
 def check_programs() -> Iterable[Finding]:
-    if shutil.which("nsenter") is None:
-        yield _fail("nsenter", "the program nsenter is missing", fix="apt-get install util-linux")
+    if shutil.which(tool("nsenter")) is None:
+        yield _fail("nsenter", "the program nsenter is missing", fix="install the package util-linux")
     else:
         yield _ok("nsenter", "nsenter is installed")
 
