@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
@@ -32,8 +33,11 @@ from cw_snapshot.errors import CwError, ExitCode
     metavar="FILE",
     help="Write metrics to this .prom file for the node exporter.",
 )
+@click.option("--page", metavar="HOST:PORT", help="Serve the read-only status page here. It has no login.")
 @click.argument("file", type=GivenPath())
-def run_command(context: Context, metrics: str | None, metrics_file: Path | None, file: Path) -> None:
+def run_command(
+    context: Context, metrics: str | None, metrics_file: Path | None, page: str | None, file: Path
+) -> None:
     """Take snapshots according to the policy FILE, until SIGTERM.
 
     The runner reloads FILE when it changes or on SIGHUP. If the new file has an error, the runner reports it
@@ -46,8 +50,10 @@ def run_command(context: Context, metrics: str | None, metrics_file: Path | None
     """
     import asyncio
 
+    from cw_snapshot.cli.policy_page import PageServer
     from cw_snapshot.coordinator.allocation import Ends
     from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
+    from cw_snapshot.coordinator.policy.document import PolicyDocument
     from cw_snapshot.coordinator.policy.finding import running_jobs
     from cw_snapshot.coordinator.policy.memory import Memory
     from cw_snapshot.coordinator.policy.metrics import Metrics
@@ -61,9 +67,17 @@ def run_command(context: Context, metrics: str | None, metrics_file: Path | None
     settings = context.settings
     _try_store(settings_of(read_policy(file, obeyed=True), settings))
     numbers, ends = Metrics(metrics_file), Ends()
+    server: PageServer | None = None
+
+    def work_for(document: PolicyDocument) -> RealWork:
+        current = settings_of(document, settings)
+        if server is not None:
+            server.show(current)
+        return RealWork(current, context.config, note)
+
     around = Surroundings(
         find_jobs=partial(running_jobs, settings, ends=ends),
-        work=lambda document: RealWork(settings_of(document, settings), context.config, note),
+        work=work_for,
         memory=Memory(settings.state_dir, boot_id()),
         tell=note,
         metrics=numbers.update,
@@ -72,10 +86,13 @@ def run_command(context: Context, metrics: str | None, metrics_file: Path | None
     async def work() -> None:
         await Runner(file, around).run()
 
-    with only_runner(settings.state_dir):
+    with only_runner(settings.state_dir), ExitStack() as stack:
         recover_dead_operations()  # the last runner's takes and guards may have been killed with it
         if metrics is not None:
             note(f"metrics at port {numbers.serve(metrics)}")
+        if page is not None:
+            server = stack.enter_context(closing(PageServer(page, context.config)))
+            note(f"page at {server.url}")
         asyncio.run(work())
 
 

@@ -273,7 +273,11 @@ def write_report(bundle: Bundle, target: Path, *, force: bool) -> int:
     :raises ReportExistsError: the file exists and `force` is not given.
     :raises UntrustedPathError: another user's link leads to its folder.
     """
-    data = bundle.archive()
+    return write_private(bundle.archive(), target, force=force)
+
+
+def write_private(data: bytes, target: Path, *, force: bool) -> int:
+    """As :func:`write_report`, for any content."""
     refuse_foreign_links(target.parent)
     path = target.with_name(f".{target.name}.{os.getpid()}.tmp") if force else target
     try:

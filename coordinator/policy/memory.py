@@ -72,6 +72,9 @@ class Story:
     verified_at: float = 0.0
     drilled_at: float = 0.0
     """When each last succeeded."""
+    schedule: dict[str, Any] = field(default_factory=dict)
+    """For the status page: `cron` and `timezone`, and `every`, `start_after` and `jitter` in seconds. Empty
+    if no takes are scheduled."""
 
     @property
     def message(self) -> str:
@@ -110,6 +113,25 @@ class Story:
 
 _STORY = {part.name for part in fields(Story)}
 """Another version may have written others."""
+
+
+def read_story(state_dir: Path, job: str) -> Story:
+    """A job's results; empty if no runner has watched it.
+
+    :raises StateDamagedError: the document is unreadable.
+    """
+    path, story = state_dir / "policy" / "jobs" / f"{job}.json", Story()
+    if (document := read_json(path)) is None:
+        return story
+    try:
+        if document["schema"] != SCHEMA:
+            raise ValueError(f"its schema is {document['schema']}")
+        for name in _STORY & set(document["story"]):
+            setattr(story, name, type(getattr(story, name))(document["story"][name]))
+    except (KeyError, TypeError, ValueError) as error:
+        raise StateDamagedError(path=path, why=str(error)) from error
+    story.failing = {task: str(why) for task, why in story.failing.items()}
+    return story
 
 
 @dataclass(slots=True)

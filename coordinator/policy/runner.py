@@ -243,6 +243,7 @@ class Runner:
         before = set(self._tables[Task.TAKE].jobs)
         self._rules = assign(self._document, jobs)
         watched: dict[Task, dict[str, Watched]] = {task: {} for task in Task}
+        schedules: dict[str, dict[str, Any]] = {name: {} for name in before}
         for job in jobs:
             rules = self._rules.get(job.id)
             if rules is None:
@@ -251,6 +252,7 @@ class Runner:
             memory.story.policy = rules.policy
             memory.story.begun_at = round(now.wall_at(job.begun))
             timings = {Task.TAKE: timing(rules, job, memory.story.measured())}
+            schedules[job.id] = _schedule(rules, timings[Task.TAKE])
             if rules.verify and not rules.paused:
                 timings[Task.VERIFY] = Timing(every=rules.verify.every.total_seconds())
             if rules.drill and not rules.paused:
@@ -268,7 +270,11 @@ class Runner:
         after = set(watched[Task.TAKE])
         for name in sorted(after - before):
             self.around.tell(f"{name}: protected by policy {self._rules[name].policy}")
-            self._save(name, now)
+        for name, schedule in schedules.items():
+            story = self._memories[name].story
+            if name not in before or story.schedule != schedule:
+                story.schedule = schedule
+                self._save(name, now)
         for name in sorted(before - after):
             self.around.tell(f"{name}: no longer protected; it has ended, or no policy selects it")
         used = {job for table in self._tables.values() for job in (*table.jobs, *table.running)}
@@ -329,6 +335,19 @@ class Runner:
             waits.append(self._next_look - time.monotonic())
         with suppress(TimeoutError):
             await asyncio.wait_for(self._woken.wait(), max(0.0, min(waits)) if waits else None)
+
+
+def _schedule(rules: Rules, when: Timing) -> dict[str, Any]:
+    """The value of `Story.schedule`."""
+    if rules.paused or rules.schedule is None:
+        return {}
+    return {
+        "every": when.every,
+        "cron": rules.schedule.cron,
+        "timezone": rules.schedule.timezone,
+        "start_after": when.start_after or 0.0,
+        "jitter": when.jitter,
+    }
 
 
 def _stamp(path: Path) -> tuple[int, int, int] | None:

@@ -1,0 +1,213 @@
+"""The facts of the status page, without secrets. Whatever can't be read is named, and hides nothing else."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from pathlib import Path
+
+from cw_snapshot.coordinator.inspect import remote_facts
+from cw_snapshot.coordinator.inspect.risk import Event, JobFacts, Level, Verdict, by_urgency, judge
+from cw_snapshot.coordinator.opening import repository_name
+from cw_snapshot.coordinator.policy.memory import REPOSITORY, read_story
+from cw_snapshot.coordinator.policy.runner import runner_works
+from cw_snapshot.coordinator.records import operation_records as records
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.jobs import JobRecord
+from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import read_json
+from cw_snapshot.errors import CwError
+
+_URL_PATH = re.compile(r"""(https?://[^/?\s]{1,300}[/?])[^\s"']+""", re.IGNORECASE)
+"""The path of a webhook or a signed link is its secret."""
+
+
+@dataclass(frozen=True, slots=True)
+class Overview:
+    """All jobs at one moment."""
+
+    host: str
+    repository: str
+    at: float
+    """Seconds since 1970."""
+    runner: bool
+    """Whether a policy runner is active."""
+    jobs: list[Verdict]
+    """Most urgent first."""
+    unread: list[str]
+    """What could not be read, and why."""
+    prune_failure: str = ""
+
+
+def overview(settings: Settings, limit: timedelta) -> Overview:
+    """Read the state directory, the nodes and the repository. Forks: the caller must have no threads.
+
+    :param limit: how long to wait for the nodes, and then for the repository.
+    """
+    return _Reading(settings, limit).read()
+
+
+def _seconds(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()
+
+
+class _Reading:
+    def __init__(self, settings: Settings, limit: timedelta) -> None:
+        self._settings, self._limit = settings, limit
+        self._store = JobRecords(settings.state_dir)
+        self._jobs: dict[str, JobFacts] = {}
+        self._on_nodes: list[ClusterJob] = []
+        self._begun: dict[str, float] = {}
+        """When the take of each snapshot began. Its commit is dated after the upload."""
+        self._unread: list[str] = []
+        self._redactor = Redactor()
+
+    def read(self) -> Overview:
+        state_dir, pruning = self._settings.state_dir, ""
+        for folder in records.by_age(state_dir):
+            if not records.is_part(folder.name):
+                with self._reading(f"operation {folder.name}"):
+                    self._operation(folder)
+        for name in sorted({*filter(self._knows, self._store.names()), *self._store.cluster.names()}):
+            with self._reading(f"job {name}"):
+                self._record(self._job(name))
+            with self._reading(f"policy history of {name}"):
+                story = self._job(name).story = read_story(state_dir, name)
+                self._begun.setdefault(story.newest, float(story.newest_at))
+        with self._reading("history of prunes"):
+            pruning = read_story(state_dir, REPOSITORY).message
+        self._ask_nodes()
+        self._ask_repository()
+        now, runner, verdicts = time.time(), runner_works(state_dir), []
+        for job in self._jobs.values():
+            verdict = Verdict(job, Level.RISK, ["its records are damaged"])
+            with self._reading(f"job {job.id}"):
+                verdict = judge(job, now, runner=runner)
+            verdicts.append(verdict)
+        verdicts.sort(key=by_urgency)
+        where, pruning, *unread = self._hide(repository_name(self._settings) or "", pruning, *self._unread)
+        return Overview(records.host(), where, now, runner, verdicts, [*dict.fromkeys(unread)], pruning)
+
+    @contextmanager
+    def _reading(self, what: str) -> Iterator[None]:
+        """Note a failure and continue after the block. A damaged record may have any shape."""
+        try:
+            yield
+        except (CwError, OSError, LookupError, TypeError, ValueError, AttributeError) as error:
+            self._unread.append(f"{what}: {remote_facts.describe(error)}")
+
+    def _knows(self, name: str) -> bool:
+        with self._reading(f"job {name}"):
+            return self._store.knows(name)
+        return False
+
+    def _job(self, name: str) -> JobFacts:
+        return self._jobs.setdefault(name, JobFacts(name))
+
+    def _record(self, job: JobFacts) -> None:
+        job.state = "unknown"
+        record: ClusterJob | JobRecord | None = self._store.on_nodes(job.id)
+        if isinstance(record, ClusterJob):
+            job.nodes = [*dict.fromkeys(map(str, record.nodes))]
+            move = self._store.cluster.open_move(job.id)
+            if record.stopped:
+                job.state = "ended"
+            elif move is None or move.verdict:
+                self._on_nodes.append(record)
+            elif any(op.runs and op.id == move.operation for op in job.operations):
+                job.state = "moving"
+            else:
+                self._unread.append(f"job {job.id}: a move is open; `cw-snapshot migrate {job.id} --settle`")
+        else:
+            view = self._store.find(job.id)
+            record, failed = view.record, view.exit_code and not view.signal
+            job.state = "running" if view.runs else "failed" if failed else view.state.value
+            with suppress(OSError):
+                job.last_seen = Path(record.status if failed else record.log).lstat().st_mtime
+        job.started, job.incarnation = _seconds(record.started), int(record.incarnation)
+        job.restored_from = str(record.restored_from)
+        job.command = shlex.join(self._redactor.arguments(record.command))
+        job.labels = " ".join(self._redactor.environment(f"{k}={v}" for k, v in record.labels.items()))
+
+    def _operation(self, folder: Path) -> None:
+        record = read_json(folder / records.RECORD)
+        if record is None:  # it is just starting, or was just deleted
+            return
+        event = Event(folder.name, str(record["kind"]), _seconds(record["begun"]), records.standing(record))
+        result = record.get("result") or {}
+        if result.get("pause_seconds"):
+            event.pause = float(result["pause_seconds"])
+        if event.kind == "take" and result.get("snapshot"):
+            self._begun[result["snapshot"]] = event.at
+        if event.runs:
+            progress = records.read_progress(folder)
+            nodes = progress.get("nodes", {}).values()
+            event.text = str(progress.get("phase", ""))
+            event.done, event.seen = (sum(int(n[k]) for n in nodes) for k in ("done_bytes", "total_bytes"))
+        elif event.outcome == records.DIED:
+            event.text = "Its command died. `cw-snapshot doctor` shows what it left behind."
+        elif event.failed:
+            fix = record.get("fix")
+            lines = [record.get("message"), *record.get("evidence", [])[:3], fix and f"Fix: {fix}"]
+            event.text = "\n".join(" ".join(line.split()) for line in lines if line)
+        elif event.kind == "migrate":
+            event.text = ", ".join(f"{tree['from']} → {tree['to']}" for tree in result["trees"])
+            event.seen, event.stored = int(result["bytes"] or 0), int(result["wire_bytes"] or 0)
+        elif event.kind == "restore":
+            event.text = f"from {record.get('snapshot') or result.get('snapshot')}"
+        self._job(str(record["job"])).operations.append(event)
+
+    def _ask_nodes(self) -> None:
+        if not self._on_nodes:
+            return
+        found, why = remote_facts.within(
+            self._limit, lambda: remote_facts.states(self._settings, self._on_nodes)
+        )
+        for name, state, errors in found:
+            self._jobs[name].state = state
+            self._unread += errors
+        if why:
+            self._unread.insert(0, f"nodes: {why}")
+
+    def _ask_repository(self) -> None:
+        running = {job.id: job.restored_from for job in self._jobs.values() if job.may_run}
+        found, why = remote_facts.within(self._limit, lambda: remote_facts.snapshots(self._settings, running))
+        if why:
+            self._unread.insert(0, f"repository: {why}")
+        else:
+            for job in self._jobs.values():
+                job.snapshots = []
+        for name, snapshots, errors in found:
+            self._job(name).snapshots = snapshots
+            self._unread += errors
+            for snapshot in snapshots:
+                snapshot.at = self._begun.get(snapshot.id, snapshot.at)
+
+    def _hide(self, *others: str) -> list[str]:
+        """Redact the free text of all jobs in place, and return `others` redacted. A secret found in one
+        text, or in our environment, is hidden in all."""
+        redactor, jobs = self._redactor, self._jobs.values()
+        redactor.environment(f"{name}={value}" for name, value in os.environ.items())
+        texts = set(others)
+        for job in jobs:
+            texts.update((job.command, job.labels), job.story.failing.values())
+            texts.update(op.text for op in job.operations)
+        hidden = redactor.everywhere([_URL_PATH.sub(rf"\1{HIDDEN}", redactor.text(text)) for text in texts])
+        clean = dict(zip(texts, hidden, strict=True))
+        for job in jobs:
+            job.command, job.labels = clean[job.command], clean[job.labels]
+            job.story.failing = {
+                # A hook's command line and output may hold anything.
+                task: "a hook failed; see the runner's log" if why.startswith("hook ") else clean[why]
+                for task, why in job.story.failing.items()
+            }
+            for op in job.operations:
+                op.text = clean[op.text]
+        return [clean[text] for text in others]

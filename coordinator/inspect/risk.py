@@ -1,0 +1,183 @@
+"""What a failure now would cost each job, and which jobs need attention. Pure.
+
+Times are seconds since 1970.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import IntEnum
+
+from cw_snapshot.coordinator.policy.cron import Cron
+from cw_snapshot.coordinator.policy.memory import Story
+
+_SLACK = 60.0
+"""Seconds by which a take may be late, or a clock ahead."""
+_NEWS = 7 * 86400.0
+"""A dead job needs attention for this long after its last sign of life."""
+
+
+class Level(IntEnum):
+    """Most urgent first."""
+
+    RISK = 0
+    WATCH = 1
+    SAFE = 2
+    OVER = 3
+
+
+@dataclass(slots=True)
+class Event:
+    """A snapshot or an operation."""
+
+    id: str
+    kind: str
+    """`snapshot`, or the kind of the operation."""
+    at: float
+    outcome: str = "ok"
+    """As in `status`; for a snapshot `ok`, `marked bad` or `damaged`."""
+    pause: float | None = None
+    """Seconds."""
+    seen: int | None = None
+    stored: int | None = None
+    """Bytes stored, or sent by a move."""
+    text: str = ""
+    incarnation: int = 0
+    done: int = 0
+    """How many of the `seen` bytes a running operation has handled."""
+
+    @property
+    def runs(self) -> bool:
+        return self.outcome in ("running", "elsewhere")
+
+    @property
+    def failed(self) -> bool:
+        return self.outcome != "ok" and not self.runs
+
+
+@dataclass(slots=True)
+class JobFacts:
+    """What the state directory, the nodes and the repository say about a job."""
+
+    id: str
+    state: str = "not started here"
+    """Or `running`, `moving`, `unknown`, `partial`, `lost`, `failed`, `ended`."""
+    started: float | None = None
+    incarnation: int = 0
+    restored_from: str = ""
+    nodes: list[str] = field(default_factory=list)
+    command: str = ""
+    labels: str = ""
+    last_seen: float = 0.0
+    story: Story = field(default_factory=Story)
+    snapshots: list[Event] | None = None
+    """In the order of their takes; None if the repository could not be read."""
+    operations: list[Event] = field(default_factory=list)
+    """Oldest first."""
+
+    @property
+    def may_run(self) -> bool:
+        return self.state in ("running", "moving", "unknown")
+
+    @property
+    def newest(self) -> Event | None:
+        """The newest good snapshot."""
+        return next((s for s in reversed(self.snapshots or []) if not s.failed), None)
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """How a job stands."""
+
+    job: JobFacts
+    level: Level
+    reasons: list[str]
+    loss: float | None = None
+    """Seconds of work that a failure now would undo; None if unknown, or if the job does not run."""
+
+    @property
+    def node_seconds(self) -> float:
+        return (self.loss or 0.0) * max(1, len(self.job.nodes))
+
+
+def judge(job: JobFacts, now: float, *, runner: bool) -> Verdict:
+    """Rate a job. Nothing unknown counts as safe.
+
+    :param runner: whether a policy runner is active.
+    """
+    if not job.may_run:
+        return _of_dead(job, now)
+    risks, doubts, loss = list[str](), list[str](), None
+    saved = _saved_at(job)
+    if job.state == "unknown":
+        risks.append("can't tell whether it runs")
+    if job.snapshots is None:
+        risks.append("its snapshots could not be read")
+    elif job.started is not None:
+        loss = max(0.0, now - (saved or job.started))
+        due = _due(job.story, job.started, saved)
+        if saved is None and job.restored_from:
+            risks.append("the snapshot it was restored from is gone or bad")
+            loss = None
+        elif saved is None and runner and due is not None and now <= due:
+            doubts.append("waiting for its first snapshot")
+        elif saved is None:
+            risks.append("no good snapshot of this run")
+        elif saved > now + _SLACK:
+            risks.append("its snapshot is dated in the future: a clock is wrong")
+            loss = None
+        elif due is not None and now > due:
+            risks.append("its next snapshot is overdue")
+    if job.snapshots and job.snapshots[-1].failed:
+        risks.append(f"its newest snapshot is {job.snapshots[-1].outcome}")
+    failing = set(job.story.failing)
+    takes = [op for op in job.operations if op.kind == "take" and not op.runs and op.outcome != "busy"]
+    if takes and takes[-1].failed and takes[-1].at >= int(saved or job.started or 0):
+        failing.add("take")
+    risks += [f"the last {task} failed" for task in sorted(failing)]
+    if not job.story.schedule:
+        doubts.append("no schedule")
+    elif not runner:
+        risks.append("the policy runner is not running")
+    return Verdict(job, Level.RISK if risks else Level.WATCH if doubts else Level.SAFE, risks + doubts, loss)
+
+
+def _saved_at(job: JobFacts) -> float | None:
+    """Up to when the present run is saved. Snapshots of an earlier run under the same id don't count."""
+    good = [s for s in job.snapshots or [] if not s.failed]
+    own = [s for s in good if s.incarnation == job.incarnation and s.at >= (job.started or 0)]
+    if own:
+        return own[-1].at
+    return job.started if any(s.id == job.restored_from for s in good) else None
+
+
+def _due(story: Story, started: float, saved: float | None) -> float | None:
+    """When the next scheduled snapshot should be durable at the latest."""
+    schedule = story.schedule
+    if not schedule:
+        return None
+    since = saved or started
+    if schedule["cron"]:
+        begins = Cron(schedule["cron"], schedule["timezone"]).after(since)
+    else:
+        begins = since + schedule["every"]
+    begins = max(begins, started + schedule["start_after"])
+    return begins + float(schedule["jitter"]) + 2 * max(story.durables, default=0.0) + _SLACK
+
+
+def _of_dead(job: JobFacts, now: float) -> Verdict:
+    newest = job.newest
+    if job.state == "partial":
+        return Verdict(job, Level.RISK, ["it runs on only some of its nodes"])
+    went_on = newest is not None and newest.incarnation > job.incarnation
+    if not went_on and now - max(job.last_seen, job.started or 0, newest.at if newest else 0) < _NEWS:
+        if job.state == "lost":
+            return Verdict(job, Level.RISK, ["it was killed, or its node restarted"])
+        if job.state == "failed":
+            return Verdict(job, Level.WATCH, ["it exited with an error"])
+    return Verdict(job, Level.OVER, [])
+
+
+def by_urgency(verdict: Verdict) -> tuple[Level, bool, float, str]:
+    """Sort key: within a level, dead jobs and unknown losses come first, then the largest losses."""
+    return verdict.level, verdict.loss is not None, -verdict.node_seconds, verdict.job.id
