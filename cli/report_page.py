@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Iterator, Sequence
 
@@ -49,11 +48,12 @@ def render(found: Overview) -> bytes:
     )
     footer = tag(
         "footer.dim",
-        f"Shows each job's newest {RECENT} snapshots and {RECENT} other operations. A good snapshot is "
+        f"Shows each job's newest {RECENT} snapshots (fewer with hundreds of jobs) and other operations; "
+        "cw-snapshot list and status --all show the rest. A good snapshot is "
         "committed and not marked as bad; only a drill proves that it restores. Losses leave out the time to "
         "queue and restore.",
     )
-    main = tag("main", *_problems(found), _totals(found), *_running(found), *_jobs(found))
+    main = tag("main", *_problems(found), _totals(found), *_jobs(found))
     page = tag("html", head, tag("body", header, main, footer, tag("script", SCRIPT)), lang="en")
     return f"<!doctype html>\n{page}\n".encode()
 
@@ -184,6 +184,8 @@ def _jobs(found: Overview) -> Iterator[Html]:
         if rows := [_job(verdict, found.at, window) for verdict in found.jobs if verdict.level is level]:
             heading = tag("h2", f"{title} ", tag("span.dim", str(len(rows))))
             yield tag(f"section.group.{level.name.lower()}", heading, tag("div.card", heads, *rows))
+        if level is Level.RISK:
+            yield from _running(found)
     yield tag("p.dim", "No job matches.", id="nothing", hidden="")
 
 
@@ -231,11 +233,9 @@ def _timeline(events: Sequence[Event], loss: float | None, now: float, window: i
 
 
 def _facts(job: JobFacts, now: float) -> Iterator[Html]:
-    story, newest = job.story, job.newest
+    story = job.story
     facts = {
         **{f"Last {task}": why for task, why in story.failing.items()},
-        "Take it now": f"cw-snapshot take {shlex.quote(job.id)}" if job.state == "running" else "",
-        "Restore it": f"cw-snapshot restore {newest.id}" if newest and not job.may_run else "",
         "Command": job.command,
         "Labels": job.labels,
         "Nodes": ", ".join(job.nodes),

@@ -23,6 +23,8 @@ from cw_snapshot.storage.order import in_order, stand_in
 
 RECENT = 20
 """How many snapshots of each job to read: each costs a request."""
+_REQUESTS, _FEWEST = 4000, 3
+"""With many jobs, read fewer of each to stay near this many requests."""
 _JOBS_AT_ONCE = 16
 
 T = TypeVar("T")
@@ -80,9 +82,10 @@ def snapshots(settings: Settings, running: Mapping[str, str]) -> Iterator[tuple[
     for ref in repository.list_snapshots():
         refs[ref.job].append(ref)
     bad = bad_snapshots(repository)
+    depth = min(RECENT, max(_FEWEST, _REQUESTS // max(1, len(refs))))
 
     def read(job: str) -> tuple[str, list[Event], list[str]]:
-        wanted = {*refs[job][-RECENT:], *[ref for ref in refs[job] if ref not in bad][-1:]}
+        wanted = {*refs[job][-depth:], *[ref for ref in refs[job] if ref not in bad][-1:]}
         wanted.update(ref for ref in refs[job] if ref.snapshot == running.get(job))
         commits, damaged = [], {}
         for ref in sorted(wanted):

@@ -44,3 +44,9 @@ def test_takes_failures_and_a_move(engine, make_lab):
         assert browser.each(".watch .why") == ["no schedule"] * 2
         assert browser.each("#job-moved svg *", "e.classList[0]") == ["gap", "move", "good"]
         browser.assert_quiet()
+
+        for job in ("moved", "back"):  # stopped on purpose: no alarm
+            engine.ok("take", job, "--stop")
+        engine.ok("report", "--html", "--force")
+        browser.open(page.as_uri())
+        assert browser.each(".over .name b") == ["back", "moved"]
