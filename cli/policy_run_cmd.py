@@ -10,7 +10,6 @@ import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.given_path import GivenPath
-from cw_snapshot.coordinator.opening import open_repository
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -99,6 +98,8 @@ def run_command(
 def _try_store(settings: Settings) -> None:
     """Report repository problems now rather than at the first take. An unreachable store may be back by
     then."""
+    from cw_snapshot.coordinator.opening import open_repository
+
     try:
         open_repository(settings)
     except CwError as error:

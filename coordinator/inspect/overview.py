@@ -104,9 +104,11 @@ class _Reading:
             self._unread.append(f"{what}: {remote_facts.describe(error)}")
 
     def _knows(self, name: str) -> bool:
-        with self._reading(f"job {name}"):
+        try:
             return self._store.knows(name)
-        return False
+        except (CwError, OSError) as error:
+            self._unread.append(f"job {name}: {remote_facts.describe(error)}")
+            return False
 
     def _job(self, name: str) -> JobFacts:
         return self._jobs.setdefault(name, JobFacts(name))
