@@ -5,6 +5,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
+from cw_snapshot.coordinator.node.work import Work
 from cw_snapshot.coordinator.node.worker import Worker, settings_for
 from cw_snapshot.coordinator.protocol.barrier import TAKE, Member, Phase
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -27,7 +28,7 @@ def test_the_coordinator_decides_for_all_nodes() -> None:
     assert settings_for(older, own) == replace(own, max_pause=minute)
 
 
-class Unlucky:
+class Unlucky(Work):
     """Work that can't be undone."""
 
     stopped_since = None
