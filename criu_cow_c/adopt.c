@@ -4,7 +4,7 @@
  * CW_ADOPT is the descriptor of a shared table of steps (snapshot/memory/adoption_table.py). This file decides
  * nothing: it carries out the steps, and ends the task if one fails or criu asks for something else.
  *
- * On aarch64 it also restores SVE registers (sve.h), with or without a table.
+ * On aarch64 it also restores SVE registers (sve.h) and pointer authentication keys, with or without a table.
  */
 #define _GNU_SOURCE
 #include "sve.h"
@@ -221,7 +221,41 @@ EXPORTED long syscall(long number, ...)
 }
 
 #ifdef __aarch64__
-/* criu/cr-restore.c, finalize_restore_detach: the thread has made its last system call for criu. */
+/* criu gives a thread the job's pointer authentication keys while it still runs the restorer
+ * (criu/cr-restore.c, attach_to_tasks). If that was compiled with -mbranch-protection, as in Debian's 4.1.1,
+ * its next return faults and the restore hangs. So we hold the keys back. */
+enum { ADDRESS_KEYS = 0x407, ENABLED_KEYS = 0x40a }; /* linux/elf.h: NT_ARM_PACA_KEYS, NT_ARM_PAC_ENABLED_KEYS */
+
+static struct keys {
+	struct keys *next;
+	struct cw_ptrace call;
+	struct iovec vector;
+	char bytes[];
+} *held_back;
+
+static long hold_back(struct cw_ptrace call)
+{
+	const struct iovec *given = at((uint64_t)call.data);
+	struct keys *keys = malloc(sizeof(*keys) + given->iov_len);
+
+	if (!keys)
+		return -1;
+	call.data = (long)&keys->vector;
+	*keys = (struct keys){ held_back, call, { keys->bytes, given->iov_len } };
+	memcpy(keys->bytes, given->iov_base, given->iov_len);
+	held_back = keys;
+	return 0;
+}
+
+static int set_keys(long tid)
+{
+	for (const struct keys *keys = held_back; keys; keys = keys->next)
+		if (keys->call.tid == tid && cw_ptrace_pass_on(keys->call))
+			return -1;
+	return 0;
+}
+
+/* At the detach a thread has run the last of criu's code (criu/cr-restore.c, finalize_restore_detach). */
 EXPORTED long ptrace(enum __ptrace_request request, ...)
 {
 	const char *images = getenv("CW_IMAGES");
@@ -230,8 +264,12 @@ EXPORTED long ptrace(enum __ptrace_request request, ...)
 	va_start(ap, request);
 	struct cw_ptrace call = cw_ptrace_arguments(request, ap);
 	va_end(ap);
-	if (request == PTRACE_DETACH && images && cw_sve_load(atoi(images), (pid_t)call.tid)) {
-		perror("cw-snapshot: can't restore SVE registers");
+	if (!images)
+		return cw_ptrace_pass_on(call);
+	if (request == PTRACE_SETREGSET && ((int)call.address == ADDRESS_KEYS || (int)call.address == ENABLED_KEYS))
+		return hold_back(call);
+	if (request == PTRACE_DETACH && (set_keys(call.tid) || cw_sve_load(atoi(images), (pid_t)call.tid))) {
+		perror("cw-snapshot: can't restore pointer authentication keys or SVE registers");
 		_exit(1);
 	}
 	return cw_ptrace_pass_on(call);
