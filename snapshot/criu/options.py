@@ -6,7 +6,6 @@ from typing import Any
 
 from cw_snapshot.snapshot.criu.binary import rpc
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.pagemap import scan_is_switched_off
 from cw_snapshot.snapshot.kernel.tree import Member
 from cw_snapshot.snapshot.native import plugin_dir
 
@@ -28,6 +27,8 @@ def dump_environment(*, journal: int, flags: int, hold: int, links: int, images:
 
     :param journal, flags, hold, links, images: descriptors.
     """
+    from cw_snapshot.snapshot.kernel.pagemap import scan_is_switched_off  # imports numpy, which `ps` must not
+
     told = {
         "CRIU_LIBS_DIR": str(plugin_dir()),
         "CW_COW_JOURNAL": str(journal),
