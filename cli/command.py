@@ -7,7 +7,8 @@ import json
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,7 +18,6 @@ import click
 from cw_snapshot.cli.given_path import GivenPath
 from cw_snapshot.cli.streams import Output
 from cw_snapshot.cli.tables import printable
-from cw_snapshot.coordinator.records.cluster_records import JobRecords
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.coordinator.state import make_private, require_root
 from cw_snapshot.coordinator.state_rights import secure_state_dir
@@ -28,9 +28,24 @@ from cw_snapshot.storage.given_path import given_path
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.lead.cluster import Cluster
+    from cw_snapshot.coordinator.records.cluster_records import JobRecords
     from cw_snapshot.storage.repository import Repository
 
 # gRPC, numpy and cryptography take three quarters of the startup time, so commands import them lazily.
+
+
+@contextmanager
+def importing() -> Iterator[None]:
+    """For the large imports that a command's help must not pay for. As in cli/entry.py, an interrupt waits
+    for their end, and the garbage collector never searches what they made."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 @dataclass(slots=True)
@@ -43,6 +58,8 @@ class Context:
     """The configuration file that was named instead of the usual one."""
 
     def store(self) -> JobRecords:
+        from cw_snapshot.coordinator.records.cluster_records import JobRecords
+
         require_root()
         secure_state_dir(make_private(self.settings.state_dir))
         return JobRecords(self.settings.state_dir)
@@ -75,6 +92,11 @@ class Context:
         self.only_report()
         self.answer(name, document, text)
 
+    def hand_over(self, result: object) -> None:
+        """Set what a caller of the Python API gets, in place of the document printed before."""
+        if (output := click.get_current_context().find_object(Output)) is not None:
+            output.result = result
+
     def only_report(self) -> None:
         """Mark the output as safe to lose, because the exit status conveys the same."""
         if (output := click.get_current_context().find_object(Output)) is not None:
@@ -82,6 +104,7 @@ class Context:
 
     def answer(self, name: str, document: Mapping[str, Any], text: Callable[[], None]) -> None:
         """Print what was asked for: the command fails when that can't be written."""
+        self.hand_over(document)
         if self.json:
             click.echo(json.dumps({"schema": f"cw-snapshot/{name}/1", **document}, indent=1))
         else:

@@ -13,7 +13,6 @@ import click
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.streams import nobody_reads
 from cw_snapshot.cli.tables import print_table, size_text
-from cw_snapshot.coordinator.lead.cluster import ask_all
 from cw_snapshot.coordinator.node import links
 from cw_snapshot.coordinator.node.links import NicUse
 from cw_snapshot.errors import CwError, ExitCode, UsageError
@@ -65,6 +64,8 @@ def links_command(context: Context, watch: bool, plugin: bool, job: str | None) 
 
 def _ask(context: Context, job: str) -> tuple[list[NicUse], list[str]]:
     """The links of all ranks, and why those of some are not known."""
+    from cw_snapshot.coordinator.lead.cluster import ask_all
+
     cluster_job = context.store().on_nodes(job)
     processes: dict[str, list[dict[str, Any]]] = {}
     silent = []

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.tables import print_table, size_text
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.storage.commit import Commit
 from cw_snapshot.storage.errors import SnapshotNotFoundError
-from cw_snapshot.storage.marks import bad_snapshots
-from cw_snapshot.storage.order import clock_notes, in_order, timeline
-from cw_snapshot.storage.pins import list_pins
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.commit import Commit
 
 
 def describe(commit: Commit, *, pinned: bool, marked: bool) -> dict[str, Any]:
@@ -58,6 +57,10 @@ def list_command(context: Context, job: str | None) -> int:
 
     A snapshot marked as bad is damaged or failed to restore; `latest:JOB` skips it.
     """
+    from cw_snapshot.storage.marks import bad_snapshots
+    from cw_snapshot.storage.order import clock_notes, in_order, timeline
+    from cw_snapshot.storage.pins import list_pins
+
     repository = context.repository()
     refs = repository.list_snapshots(job)
     if job is not None and not refs:

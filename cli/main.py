@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import traceback
+from collections.abc import Callable
 
 import click
 
@@ -16,6 +17,7 @@ from cw_snapshot.errors import CwError, ExitCode, SystemFailedError, UsageError
 
 COMMANDS = {
     "doctor": "check this machine",
+    "setup-criu": "install criu after `pip install`",
     "run": "start a job so that it can be snapshotted",
     "resume-or-run": "resume a job where it was, or start it",
     "ps": "list jobs",
@@ -38,7 +40,7 @@ COMMANDS = {
     "unpin": "let rules and `rm` delete snapshots again",
     "repo": "create and maintain repositories",
     "policy": "take snapshots automatically",
-    "report": "bundle what a bug report needs",
+    "report": "bundle a bug report, or write the status page",
     "agent": "serve the coordinator on this node",
     "lab": "a virtual cluster on this machine",
     "completion": "print a shell's completion script",
@@ -51,12 +53,27 @@ class CommandInterruptedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
+def _print_version(ctx: click.Context, _: click.Parameter, given: bool) -> None:
+    if given:
+        from cw_snapshot.cli.version import version_lines
+
+        click.echo("\n".join(version_lines()))  # one write: `| head -1` must not break the pipe
+        ctx.exit()
+
+
 @click.group(
     cls=FileGroup,
     summaries=COMMANDS,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
-@click.version_option(package_name="cw-snapshot", prog_name="cw-snapshot")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Show the versions of cw-snapshot, its native parts and criu.",
+)
 def main() -> None:
     """Transparent snapshots of running training jobs.
 
@@ -65,12 +82,17 @@ def main() -> None:
     """
 
 
-def run() -> int:
-    """Run the command line; returns the exit code."""
+def run(receive: Callable[[object], None] | None = None) -> int:
+    """Run the command line; returns the exit code.
+
+    :param receive: gets the command's result or its error.
+    """
     raise_descriptor_limit()
     given = arguments()
     output = make_streams_safe()
     status = _status(given, output)
+    if receive:
+        receive(output.result)
     if (loss := output.end()) is None:
         return status
     if status == ExitCode.OK and not output.reports:
@@ -81,29 +103,38 @@ def run() -> int:
 
 
 def _status(given: list[str], output: Output) -> int:
+    def fail(error: CwError) -> int:
+        output.result = error
+        return report_error(error, as_json=_as_json(given, output))
+
     try:
+        if given[:1] == ["__complete"]:
+            from cw_snapshot.cli.completing import complete
+
+            click.echo("\n".join(complete(main, given[1:])))
+            return int(ExitCode.OK)
         outcome = main.main(given, prog_name="cw-snapshot", standalone_mode=False, obj=output)
         return int(outcome) if isinstance(outcome, int) else int(ExitCode.OK)
     except click.exceptions.Exit as ended:
         return ended.exit_code
     except click.ClickException as error:
         if _as_json(given, output):
-            return report_error(UsageError(what=error.format_message()), as_json=True)
+            return fail(UsageError(what=error.format_message()))
         error.show()
         return int(ExitCode.USAGE)
     except (click.Abort, KeyboardInterrupt):
-        return report_error(CommandInterruptedError(), as_json=_as_json(given, output))
+        return fail(CommandInterruptedError())
     except CwError as error:
-        return report_error(error, as_json=_as_json(given, output))
+        return fail(error)
     except OSError as error:
         if "CW_SNAPSHOT_TRACEBACK" in os.environ:
             traceback.print_exc()
-        return report_error(SystemFailedError(error), as_json=_as_json(given, output))
+        return fail(SystemFailedError(error))
     except Exception as error:
         if signal_behind(error):  # an import turned the signal into this error
-            return report_error(CommandInterruptedError(), as_json=_as_json(given, output))
+            return fail(CommandInterruptedError())
         traceback.print_exc()
-        return report_error(unexpected(error), as_json=_as_json(given, output))
+        return fail(unexpected(error))
 
 
 def _as_json(given: list[str], output: Output) -> bool:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import sys
 from getpass import getpass
+from typing import TYPE_CHECKING
 
 from cw_snapshot.errors import UsageError
-from cw_snapshot.storage.keys import Passphrase
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.keys import Passphrase
 
 _ORIGIN = "the terminal"
 
@@ -35,6 +38,8 @@ def ask_new_passphrase(options: str) -> Passphrase:
 
 
 def _passphrase(text: str) -> Passphrase:
+    from cw_snapshot.storage.keys import Passphrase
+
     if not text:
         raise UsageError(what="an empty passphrase protects nothing")
     return Passphrase(text.encode(errors="surrogateescape"), _ORIGIN)

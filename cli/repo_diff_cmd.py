@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.tables import cut, print_table, printable, size_text
-from cw_snapshot.coordinator.inspect.diff import Change, Pair, ProcessDiff, SnapshotDiff, TreeDiff, compare
-from cw_snapshot.coordinator.inspect.view import FileView, view_both
 from cw_snapshot.coordinator.redaction import Redactor
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.storage.commit import Commit
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.inspect.diff import Change, Pair, ProcessDiff, SnapshotDiff, TreeDiff
+    from cw_snapshot.coordinator.inspect.view import FileView
+    from cw_snapshot.storage.commit import Commit
 
 _LONGEST_COMMAND = 60
 _MOST_FILES = 20
@@ -89,6 +91,9 @@ def diff_command(context: Context, secrets: bool, first: str, second: str) -> No
     equal, but some reported as changed may be equal too. Memory that forked processes share counts for each
     of them. --json lists the added and removed mappings and variables.
     """
+    from cw_snapshot.coordinator.inspect.diff import compare
+    from cw_snapshot.coordinator.inspect.view import view_both
+
     repository = context.repository()
     commits = [repository.read_commit(repository.find(token)) for token in (first, second)]
     before, after = view_both(repository, commits[0], commits[1], threads=context.settings.threads)

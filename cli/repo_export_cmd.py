@@ -9,7 +9,6 @@ import click
 from cw_snapshot.cli.command import Context, absolute, command, note, settings_options
 from cw_snapshot.cli.given_path import GivenPath
 from cw_snapshot.cli.progress import Display
-from cw_snapshot.coordinator.inspect.export import export_snapshot
 from cw_snapshot.errors import ExitCode
 
 
@@ -31,6 +30,8 @@ def export_command(context: Context, nodes: tuple[str, ...], snapshot: str, fold
     Each node gets a folder DIR/NODE with images, a script `restore.sh` that restores them without
     cw-snapshot, and a page RESTORE.md that says what must be there. All memory is in them, uncompressed.
     """
+    from cw_snapshot.coordinator.inspect.export import export_snapshot
+
     repository = context.repository()
     commit = repository.read_commit(repository.find(snapshot))
     with Display() as display:

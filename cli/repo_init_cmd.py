@@ -6,11 +6,8 @@ import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options, warn_of_conditions
 from cw_snapshot.cli.passphrases import ask_new_passphrase
-from cw_snapshot.coordinator.opening import given_keys, repository_url
 from cw_snapshot.coordinator.state import require_root
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.urls import open_backend
 
 
 @command(
@@ -27,6 +24,10 @@ def init_command(context: Context, encrypt: bool) -> None:
     With --encrypt, the passphrase or key file you give, or both, become the first keys. If you give neither,
     the command prompts for a passphrase. If you lose all keys, you lose all snapshots.
     """
+    from cw_snapshot.coordinator.opening import given_keys, repository_url
+    from cw_snapshot.storage.repository import Repository
+    from cw_snapshot.storage.urls import open_backend
+
     require_root()
     url = repository_url(context.settings)
     keys = given_keys(context.settings)

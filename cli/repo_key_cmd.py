@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -12,11 +12,12 @@ from cw_snapshot.cli.given_path import GivenPath
 from cw_snapshot.cli.groups import Group
 from cw_snapshot.cli.passphrases import ask_new_passphrase
 from cw_snapshot.cli.tables import print_table
-from cw_snapshot.coordinator.opening import read_key_file, read_passphrase
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.storage.keyring import Keyring
-from cw_snapshot.storage.keys import LONGEST_LABEL, StoredKey, WrappingSecret
-from cw_snapshot.storage.repository import Repository
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.keyring import Keyring
+    from cw_snapshot.storage.keys import StoredKey, WrappingSecret
+    from cw_snapshot.storage.repository import Repository
 
 
 @click.group("key", cls=Group)
@@ -30,6 +31,8 @@ def key_command() -> None:
 
 def _keyring(repository: Repository) -> tuple[Keyring, bytes]:
     """The keys of a repository, and the master key they wrap."""
+    from cw_snapshot.storage.keyring import Keyring
+
     master = repository.config.master
     if master is None:
         raise UsageError(what=f"the repository {repository.backend.location} is not encrypted")
@@ -70,6 +73,9 @@ def add_command(
 
     A key file is any file of at least 32 random bytes; `head -c 32 /dev/urandom >FILE` makes one.
     """
+    from cw_snapshot.coordinator.opening import read_key_file, read_passphrase
+    from cw_snapshot.storage.keys import LONGEST_LABEL
+
     if new_passphrase_file is not None and new_key_file is not None:
         raise UsageError(what="add one key at a time: give --new-passphrase-file or --new-key-file")
     if len(label) > LONGEST_LABEL or not label.isprintable():

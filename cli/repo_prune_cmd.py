@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
@@ -15,8 +15,10 @@ from cw_snapshot.cli.verify_cmd import parse_share
 from cw_snapshot.coordinator.settings import parse_age, parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.storage.errors import SnapshotNotFoundError
-from cw_snapshot.storage.prune import PruneOptions, PruneResult, prune
-from cw_snapshot.storage.retention import RetentionPolicy
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.prune import PruneOptions, PruneResult
+    from cw_snapshot.storage.retention import RetentionPolicy
 
 _RULES = {
     "last": "the newest N snapshots",
@@ -48,6 +50,8 @@ def _duration(text: str, flag: str, parse: Callable[[str], timedelta] = parse_du
 
 
 def _policy(counts: dict[str, int], within: str | None, zone: str) -> RetentionPolicy:
+    from cw_snapshot.storage.retention import RetentionPolicy
+
     try:
         where = ZoneInfo(zone)
     except (ZoneInfoNotFoundError, ValueError, OSError) as error:
@@ -123,6 +127,8 @@ def prune_command(
     period may lose its snapshot; the job is never harmed. To free space at once, make sure that nothing else
     uses the repository, and run `repo prune --alone --grace 0`.
     """
+    from cw_snapshot.storage.prune import PruneOptions, prune
+
     options = PruneOptions(
         policy=_policy({name: counts[f"keep_{name}"] for name in _RULES}, keep_within, time_zone),
         job=job,

@@ -6,7 +6,6 @@ import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.storage.rebuild import rebuild_index
 
 
 @command("repair-index", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -16,6 +15,8 @@ def repair_index_command(context: Context) -> int:
 
     Safe to interrupt, to repeat, and to run during a take.
     """
+    from cw_snapshot.storage.rebuild import rebuild_index
+
     result = rebuild_index(context.repository())
     document = {
         "index": result.index,

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from typing import TYPE_CHECKING
 
 import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.tables import print_table, size_text
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.storage.stats import RepositoryStats, Usage, measure
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.stats import RepositoryStats, Usage
 
 
 def _saved(before: int, after: int) -> str:
@@ -44,6 +47,8 @@ def stats_command(context: Context) -> int:
     Each percentage refers to what remains after the previous line. Data that several jobs share counts in
     each job's row. `repo prune` frees garbage; running takes also account for some.
     """
+    from cw_snapshot.storage.stats import measure
+
     stats = measure(context.repository(), threads=context.settings.threads)
     document = {
         **asdict(stats.total),

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
 from cw_snapshot.cli.tables import size_text
 from cw_snapshot.cli.verify_cmd import any_seed, parse_share, print_problems
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.storage.marks import distrust_packs, mark_bad
-from cw_snapshot.storage.verify_all import RepositoryVerifyResult, verify_repository
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.verify_all import RepositoryVerifyResult
 
 
 def _print(result: RepositoryVerifyResult, *, marked: bool, everything: bool) -> None:
@@ -49,6 +52,9 @@ def verify_command(
     damaged packs. A take that stores the same pages again also repairs older snapshots; `verify SNAP --mark`
     then clears the mark.
     """
+    from cw_snapshot.storage.marks import distrust_packs, mark_bad
+    from cw_snapshot.storage.verify_all import verify_repository
+
     if read_data and sample is not None:
         raise UsageError(what="--read-data reads everything and --sample only a part: give one of them")
     share = 1.0 if read_data else parse_share(sample) if sample is not None else 0.0

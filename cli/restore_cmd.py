@@ -4,22 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
+from click.shell_completion import CompletionItem
 
-from cw_snapshot.cli.command import Command, Context, absolute, command, note, settings_options
+from cw_snapshot.cli.command import Command, Context, absolute, command, importing, note, settings_options
 from cw_snapshot.cli.nodes_option import NodeNames
 from cw_snapshot.cli.progress import Display
 from cw_snapshot.cli.tables import printable, size_text
-from cw_snapshot.coordinator.lead.finding import site_on
-from cw_snapshot.coordinator.lead.reports import RestoreReport
-from cw_snapshot.coordinator.lead.requests import RestoreRequest
-from cw_snapshot.coordinator.lead.restore import restore
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.files.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, together
-from cw_snapshot.storage.marks import bad_snapshots
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.lead.reports import RestoreReport
 
 
 def parse_files(text: str) -> tuple[FilePolicy, Path | None]:
@@ -44,6 +43,11 @@ class FilesPolicy(click.ParamType[tuple[FilePolicy, Path | None]]):
             return parse_files(value)
         except ValueError:
             self.fail(f"{value!r} is not rewind, keep or redirect DIR", param, ctx)
+
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> list[CompletionItem]:
+        return [CompletionItem(policy.value) for policy in FilePolicy if policy is not FilePolicy.REFUSE]
 
 
 class _RestoreCommand(Command):
@@ -145,6 +149,12 @@ def restore_command(
     SNAP is an id or a unique prefix of one, a name, or latest:JOB. The job keeps its id. Files opened for
     appending keep their later lines; every other file must be unchanged.
     """
+    with importing():
+        from cw_snapshot.coordinator.lead.finding import site_on
+        from cw_snapshot.coordinator.lead.requests import RestoreRequest
+        from cw_snapshot.coordinator.lead.restore import restore
+        from cw_snapshot.storage.marks import bad_snapshots
+
     policy, folder = files or (FilePolicy.REFUSE, None)
     if nodes is None and assume_dead:
         raise UsageError(what="--assume-dead applies to the nodes of a cluster; give --nodes too")
@@ -161,3 +171,4 @@ def restore_command(
     for line in report.notes:
         note(f"note: {line}")
     context.emit("restore", report.to_json(), lambda: _print_report(report))
+    context.hand_over(report)

@@ -6,22 +6,24 @@ import os
 import shlex
 from pathlib import Path
 from threading import Thread
+from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
+from cw_snapshot.cli.command import Context, command, importing, note, settings_options
 from cw_snapshot.cli.logs_cmd import follow_output
 from cw_snapshot.cli.notice_options import notice_of, notice_options
 from cw_snapshot.cli.restore_cmd import FilesPolicy
 from cw_snapshot.cli.start_options import start_options, tell_start
 from cw_snapshot.coordinator.allocation import requeue, started_again
 from cw_snapshot.coordinator.node.start import StartRequest
-from cw_snapshot.coordinator.resume.attempts import resume
 from cw_snapshot.coordinator.resume.notice import Notice
-from cw_snapshot.coordinator.resume.supervised import Files, OnThisNode, Supervised
 from cw_snapshot.coordinator.signals import interruptible, signal_behind
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.files.rules import FilePolicy
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.resume.supervised import Files, Supervised
 
 _LAST_WORDS_SECONDS = 5.0
 """Time allowed for printing a job's last output."""
@@ -86,6 +88,10 @@ def resume_or_run_command(
     \b
     cw-snapshot resume-or-run --job-id llama -- torchrun --nproc-per-node 8 train.py
     """
+    with importing():
+        from cw_snapshot.coordinator.resume.attempts import resume
+        from cw_snapshot.coordinator.resume.supervised import Files
+
     if (on_signal or queue_again) and detach:
         raise UsageError(what="--detach waits for nothing; leave out --on-signal and --requeue")
     notice = notice_of(on_signal, grace)
@@ -123,6 +129,8 @@ def resume_or_run_command(
 
 
 def _supervised(context: Context, request: StartRequest, files: Files, nodes: list[str] | None) -> Supervised:
+    from cw_snapshot.coordinator.resume.supervised import OnThisNode
+
     repository, settings = context.repository(), context.settings
     if nodes is None:
         return OnThisNode(request, repository, settings, files, note)

@@ -7,7 +7,6 @@ import click
 from cw_snapshot.cli.command import Context, command, settings_options
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.errors import SnapshotPinnedError
-from cw_snapshot.storage.pins import list_pins, unpin
 
 
 @command(
@@ -27,6 +26,8 @@ def rm_command(context: Context, force: bool, snapshots: tuple[str, ...]) -> Non
     All names are resolved before anything is deleted. The data stays in the repository until `repo prune`
     frees it.
     """
+    from cw_snapshot.storage.pins import list_pins, unpin
+
     repository = context.repository()
     names: list[str] = []
     found = {token: repository.find(token) for token in snapshots}

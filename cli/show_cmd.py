@@ -11,12 +11,9 @@ from cw_snapshot.cli.command import Context, command, settings_options
 from cw_snapshot.cli.list_cmd import describe
 from cw_snapshot.cli.tables import cut, printable, size_text
 from cw_snapshot.cli.take_report import compared_lines
-from cw_snapshot.coordinator.inspect.tree_document import tree_documents
 from cw_snapshot.coordinator.node.job_secrets import NET_KEY
 from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.storage.marks import bad_snapshots
-from cw_snapshot.storage.pins import is_pinned
 
 _LONGEST_COMMAND = 100
 
@@ -81,6 +78,10 @@ def show_command(context: Context, environment: bool, secrets: bool, snapshot: s
 
     Values that look secret in environments and command lines are hidden.
     """
+    from cw_snapshot.coordinator.inspect.tree_document import tree_documents
+    from cw_snapshot.storage.marks import bad_snapshots
+    from cw_snapshot.storage.pins import is_pinned
+
     repository = context.repository()
     commit = repository.read_commit(repository.find(snapshot))
     pinned = is_pinned(repository, commit.ref)

@@ -51,6 +51,8 @@ class Output:
     """True if the output only confirms the exit status; False if it is the command's whole purpose."""
     as_json: bool | None = None
     """Whether the command was asked for JSON; None: it could not be parsed."""
+    result: object = None
+    """The command's result or its error, for the Python API."""
 
     def end(self) -> OSError | None:
         """Flush buffered output, and discard anything that threads print later.

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import TYPE_CHECKING
 
 import click
 
 from cw_snapshot.cli.command import (
     Context,
     command,
+    importing,
     note,
     settings_options,
     warn_of_conditions,
@@ -17,14 +19,13 @@ from cw_snapshot.cli.command import (
 from cw_snapshot.cli.notice_options import notice_of, notice_options
 from cw_snapshot.cli.progress import Display
 from cw_snapshot.cli.take_report import print_plan, print_report, seconds_text
-from cw_snapshot.coordinator.lead.finding import site_of
-from cw_snapshot.coordinator.lead.reports import TakeReport
-from cw_snapshot.coordinator.lead.requests import TakeRequest
-from cw_snapshot.coordinator.lead.take import plan_take, take
 from cw_snapshot.coordinator.records.jobs import JobNotRunningError, JobState, readable
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.snapshot.cost.predict import Prediction
 from cw_snapshot.snapshot.findings import together
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.lead.reports import TakeReport
+    from cw_snapshot.snapshot.cost.predict import Prediction
 
 
 def _warn(report: TakeReport) -> None:
@@ -107,6 +108,11 @@ def take_command(
     cw-snapshot take --pid 4711
     cw-snapshot take llama --on-signal USR1 --grace 60s --stop
     """
+    with importing():
+        from cw_snapshot.coordinator.lead.finding import site_of
+        from cw_snapshot.coordinator.lead.requests import TakeRequest
+        from cw_snapshot.coordinator.lead.take import plan_take, take
+
     notice = notice_of(on_signal, grace)
     if notice and plan:
         raise UsageError(what="--plan waits for nothing; leave out --on-signal")
@@ -135,4 +141,5 @@ def take_command(
         report = notice.insist(taking) if notice else taking()
     _warn(report)
     context.emit("take", report.to_json(), lambda: print_report(report))
+    context.hand_over(report)
     return 0

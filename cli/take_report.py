@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import pairwise
-from typing import Any
+from mmap import PAGESIZE
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from cw_snapshot.cli.tables import print_table, printable, size_text
-from cw_snapshot.coordinator.lead.reports import TakePlan, TakeReport
-from cw_snapshot.coordinator.node.take_report import Collapsing, TreeReport
-from cw_snapshot.snapshot.cost.predict import JobFacts, PauseParts, Prediction
 from cw_snapshot.snapshot.findings import together
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.lead.reports import TakePlan, TakeReport
+    from cw_snapshot.coordinator.node.take_report import Collapsing, TreeReport
+    from cw_snapshot.snapshot.cost.predict import JobFacts, PauseParts, Prediction
 
 _LEAST_SHOWN = 50e-6
 """Parts of the pause shorter than this many seconds get no line."""
@@ -34,7 +37,10 @@ def _part_texts(facts: JobFacts, parts: PauseParts) -> Iterator[tuple[float, str
     yield parts.descriptors, f"{facts.descriptors} descriptors"
     yield parts.connections, f"{facts.connections} TCP connections"
     yield parts.mappings, f"{facts.mappings} mappings"
-    yield parts.page_tables, f"page tables of {size_text(facts.small_pages * 4096)} in 4 KiB pages"
+    yield (
+        parts.page_tables,
+        f"page tables of {size_text(facts.small_pages * PAGESIZE)} in {PAGESIZE >> 10} KiB pages",
+    )
     yield parts.huge_pages, f"{facts.huge_pages} huge pages"
     yield parts.pinned, f"{size_text(facts.pinned_bytes)} pinned memory, copied"
     yield parts.shared, f"{size_text(facts.shared_bytes)} shared memory, copied"
@@ -83,7 +89,7 @@ def collapse_lines(c: Collapsing, *, planned: bool) -> Iterator[str]:
     )
     failed = ", ".join(f"{count} {name}" for name, count in sorted(done["failed"].items()))
     if failed:
-        yield f"ranges of 2 MiB that the kernel refused: {failed}"
+        yield f"huge pages that the kernel refused: {failed}"
     if done["stopped"]:
         yield f"the collapse ended early: {done['stopped']}"
 

@@ -6,7 +6,6 @@ import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.storage.pins import unpin
 
 
 @command("unpin", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -17,6 +16,8 @@ def unpin_command(context: Context, snapshots: tuple[str, ...]) -> None:
 
     SNAP is an id, a unique prefix of one, a name, or latest:JOB.
     """
+    from cw_snapshot.storage.pins import unpin
+
     repository = context.repository()
     refs = [repository.find(token) for token in snapshots]
     for ref in refs:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import click
 
@@ -17,8 +18,9 @@ from cw_snapshot.storage.errors import (
     ObjectTooShortError,
     PackDamagedError,
 )
-from cw_snapshot.storage.marks import distrust_packs, mark_bad, unmark
-from cw_snapshot.storage.verify import VerifyResult, verify_snapshot
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.verify import VerifyResult
 
 _DAMAGED_DATA = (ChunkDamagedError, PackDamagedError, ObjectMissingError, ObjectTooShortError)
 
@@ -98,6 +100,9 @@ def verify_command(context: Context, sample: str, seed: int | None, mark: bool, 
 
     Lists every problem. A restore always verifies what it reads.
     """
+    from cw_snapshot.storage.marks import distrust_packs, mark_bad, unmark
+    from cw_snapshot.storage.verify import verify_snapshot
+
     repository = context.repository()
     result = verify_snapshot(
         repository,

@@ -2,6 +2,8 @@
 
 A leaf: every room imports it, it imports none. The class docstring is the message that the
 user reads; see :class:`CwError`.
+
+Internal: the public API is what `cw_snapshot` itself exports.
 """
 
 from cw_snapshot.errors.base import (

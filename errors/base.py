@@ -83,11 +83,28 @@ class CwError(Exception):
         name = type(self).__name__.removesuffix("Error")
         return re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "-", name).lower()
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle without calling the constructor, whose arguments differ from class to class."""
+        return _bare, (type(self), self.message), _plain(vars(self))
+
     def __str__(self) -> str:
         lines = [self.message, *(f"  {line}" for line in self.evidence)]
         if self.fix:
             lines.append(f"Fix: {self.fix}")
         return "\n".join(lines)
+
+
+def _bare(kind: type[CwError], message: str) -> CwError:
+    return kind.__new__(kind, message)
+
+
+def _plain(value: object) -> object:
+    """The value with text in place of every object that might not survive pickling."""
+    if isinstance(value, dict):
+        return {key: _plain(one) for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(one) for one in value]
+    return value if value is None or isinstance(value, str | int | float) else str(value)
 
 
 class InternalError(CwError):

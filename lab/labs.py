@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode, UsageError
-from cw_snapshot.lab import agents, certificates, namespaces, network
+from cw_snapshot.lab import agents, namespaces, network
 from cw_snapshot.lab.plan import MOST_NICS, MOST_NODES, LabPlan, Node, free_block
 from cw_snapshot.lab.plan import network as block_network
 
@@ -99,6 +99,8 @@ def up(name: str, nodes: int, nics: int) -> tuple[Lab, bool]:
 
     :raises LabDiffersError: it is up with another shape.
     """
+    from cw_snapshot.lab import certificates  # cryptography is slow to import
+
     _check(name, nodes, nics)
     with _lock():
         found = _read(name)

@@ -4,4 +4,6 @@ Where to begin: :class:`~cw_snapshot.storage.repository.Repository` opens one,
 :class:`~cw_snapshot.storage.writer.TreeWriter` stores a tree, :class:`~cw_snapshot.storage.reader.TreeReader`
 pours it back, and :mod:`~cw_snapshot.storage.interfaces` says what a caller provides. The bytes of every
 object are described in docs/internals/repository.md.
+
+Internal: the public API is what `cw_snapshot` itself exports.
 """

@@ -1,1 +1,55 @@
-"""Transparent snapshots of running training jobs."""
+"""Transparent snapshots of running training jobs (docs/python.md).
+
+    report = cw_snapshot.take("llama", stop=True)
+    cw_snapshot.restore(report.snapshot)
+
+The names in `__all__` are the public API. Every submodule is internal and may change in any release.
+"""
+
+# Every command imports this file, so it imports nothing: not even `typing`.
+TYPE_CHECKING = False
+
+__all__ = [
+    "CwError",
+    "ExitCode",
+    "Finding",
+    "Job",
+    "Options",
+    "RestoreReport",
+    "Snapshot",
+    "SnapshotNotFoundError",
+    "TakeReport",
+    "jobs",
+    "restore",
+    "snapshots",
+    "take",
+]
+
+_HOMES = {
+    "_calls": ("jobs", "restore", "snapshots", "take"),
+    "_types": ("Job", "Options", "Snapshot"),
+    "coordinator.lead.reports": ("RestoreReport", "TakeReport"),
+    "errors": ("CwError", "ExitCode"),
+    "snapshot.findings": ("Finding",),
+    "storage.errors": ("SnapshotNotFoundError",),
+}
+
+if TYPE_CHECKING:
+    from cw_snapshot._calls import jobs, restore, snapshots, take
+    from cw_snapshot._types import Job, Options, Snapshot
+    from cw_snapshot.coordinator.lead.reports import RestoreReport, TakeReport
+    from cw_snapshot.errors import CwError, ExitCode
+    from cw_snapshot.snapshot.findings import Finding
+    from cw_snapshot.storage.errors import SnapshotNotFoundError
+else:  # a type checker that saw __getattr__ would accept any name
+
+    def __getattr__(name: str) -> object:
+        from importlib import import_module
+
+        for module, names in _HOMES.items():
+            if name in names:
+                return getattr(import_module(f"{__name__}.{module}"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return __all__

@@ -53,24 +53,24 @@ class Command:
         self("repo init")
 
     @contextmanager
-    def lab(self) -> Iterator[None]:
-        """Two nodes whose agents are of this version."""
+    def lab(self, nodes: int = 2) -> Iterator[labs.Lab]:
+        """Nodes whose agents are of this version."""
         name = f"test{os.getpid()}"
-        self("lab up", "--lab", name, "--nics", "1")
+        self("lab up", "--lab", name, "--nodes", str(nodes), "--nics", "1")
         try:
             self.engine.environment["CW_SNAPSHOT_CLUSTER"] = str(labs.find(name).cluster_file)
-            yield
+            yield labs.find(name)
         finally:
             self.engine.environment.pop("CW_SNAPSHOT_CLUSTER", None)
             labs.down(name)
 
 
-def build_release(source: Path) -> Path:
+def build_release(source: Path, commit: str = RELEASE) -> Path:
     """Unpack the release into an empty folder and build its native parts, except those for GPUs and NCCL.
 
     Needs the project's history: run `git fetch --unshallow` in a shallow clone.
     """
-    output_of("git", "-C", _ROOT, "archive", "-o", source / "release.tar", RELEASE)
+    output_of("git", "-C", _ROOT, "archive", "-o", source / "release.tar", commit)
     output_of("tar", "xf", "release.tar", cwd=source)
     for unused in ("cuda_ckpt_c", "nccl_net_c"):
         (source / unused / "CMakeLists.txt").write_text("")
@@ -102,5 +102,7 @@ class Installation:
         shutil.copytree(built / "cw_snapshot" / "native", self._package / "native")
         for part in _PARTS:
             (self._package / part).symlink_to(source / part)
+        for module in source.glob("api/cw_snapshot/*.py"):
+            (self._package / module.name).symlink_to(module)
         used = output_of(self.python, "-I", "-c", "import cw_snapshot.cli as c; print(c.__file__, end='')")
         assert Path(used).samefile(source / "cli" / "__init__.py")

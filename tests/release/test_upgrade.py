@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import signal
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+import cw_snapshot
+from cw_snapshot.lab import agents, labs, namespaces
 from cw_snapshot.snapshot.native import native_dir
 from tests.engine import Engine, eventually
+from tests.release import PREVIOUS
 from tests.release.installation import RELEASE, TODAY, Command, Installation, build_release
 from tests.release.scenario import NODES
 from tests.shared import shared
@@ -21,19 +27,28 @@ COUNTER = (
     'open F, ">>", "count." . ($ENV{NODE_RANK} // 0);'
     'for ($n = 0;; $n++) { syswrite F, "$n\\n"; select undef, undef, undef, 0.05 }',
 )  # fmt: skip
+CONNECTED = (
+    "perl", "-MIO::Socket::INET", "-e",
+    '$s = IO::Socket::INET->new(Listen => 1, LocalPort => 7000)->accept unless $ENV{NODE_RANK};'
+    '$s = IO::Socket::INET->new("$ENV{MASTER_ADDR}:7000") or sleep 1 until $s;'
+    + COUNTER[-1].replace("{ syswrite", '{ syswrite $s, "."; sysread $s, $_, 1 or die; syswrite'),
+)  # fmt: skip
+"""Two counters that go on only while their connection works."""
 SWAPPED = ("--nodes", "n2,n1")
 RANKS = ("--nproc-per-node", "1")
 """Makes cw-ranks a part of the job. An upgrade replaces that file."""
 
 
+def built(commit: str, folder: Path) -> Path:
+    if subprocess.run(["git", "-C", Path(__file__).parent, "cat-file", "-e", commit], check=False).returncode:
+        pytest.skip(f"this copy lacks the release {commit}: `git fetch --unshallow` brings it")
+    return build_release(folder, commit)
+
+
 @pytest.fixture(scope="session")
 @shared
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    if subprocess.run(
-        ["git", "-C", Path(__file__).parent, "cat-file", "-e", RELEASE], check=False
-    ).returncode:
-        pytest.skip(f"this copy lacks the release {RELEASE}: `git fetch --unshallow` brings it")
-    return build_release(tmp_path_factory.mktemp("release"))
+    return built(RELEASE, tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture
@@ -120,3 +135,58 @@ def test_todays_command_with_nodes_of_the_release(installed: Command, engine: En
         today("take --plan", "job")
         take_and_restore(today, *SWAPPED)
         today("stop", "job")
+
+
+def restart_agent(lab: labs.Lab, name: str) -> set[str]:
+    """As systemd does with KillMode=process; the new agent is today's. Returns the programs that stayed."""
+    node = lab.node(name)
+
+    def programs() -> set[str]:
+        found = set()
+        for pid in namespaces.processes([node.namespace]):
+            with suppress(OSError):
+                found.add(Path(f"/proc/{pid}/comm").read_text().strip())
+        return found
+
+    os.kill(agents.running(lab.folder, node), signal.SIGTERM)
+    eventually("the agent ends", lambda: agents.running(lab.folder, node) is None)
+    eventually("its spawner ends", lambda: "cw-spawner" not in programs())
+    stayed = programs()
+    assert agents.start_missing(lab.plan, lab.folder) == [name]
+    return stayed
+
+
+@pytest.mark.lab
+@pytest.mark.timeout(600)
+def test_a_rolling_upgrade(engine: Engine, lasting: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    installation = Installation(lasting, built(PREVIOUS, tmp_path_factory.mktemp("previous")))
+    before, today = Command(installation.python, engine), Command(TODAY, engine)
+    before.new_repository()
+    move = ("migrate", "job", "--from", "n1", "--to", "n3")
+
+    def assert_move_refused_by(*old: str) -> None:
+        error = today(*move, exits=3)
+        assert any(node in error["message"] for node in old), error
+        assert error["code"] == "newer-protocol", error
+        assert_counts_on(engine, 2)
+
+    with before.lab(nodes=3) as lab:
+        before("run", "--job-id", "job", *NODES, *RANKS, "--", *CONNECTED)
+        assert_counts_on(engine, 2)
+        restart_agent(lab, "n1")
+        mixed = before("take", "job")["snapshot"]
+        assert_move_refused_by("n2", "n3")
+        restart_agent(lab, "n3")
+        assert_move_refused_by("n2")  # which would only stand by
+        today("take", "job")
+        installation.upgrade()  # n2 has the new files, and still the old agent
+        today("take", "job")
+        restart_agent(lab, "n2")
+        today(*move)
+        assert {"perl", "cw-routes"} <= restart_agent(lab, "n3")
+        assert_counts_on(engine, 2)
+        where = {"state_dir": engine.state, "repository": engine.repository, "cluster": lab.cluster_file}
+        assert [job.nodes for job in cw_snapshot.jobs(**where)] == [["n3", "n2"]]
+        assert cw_snapshot.take("job", stop=True, **where).stopped_job
+        cw_snapshot.restore(mixed, nodes=["n1", "n2"], **where)
+        assert_counts_on(engine, 2)

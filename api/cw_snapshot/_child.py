@@ -1,0 +1,27 @@
+"""Runs one command for `_calls.py`, and writes its result or its error to stdout as a pickle."""
+
+from __future__ import annotations
+
+import gc
+import os
+import pickle
+import signal
+
+
+def main() -> int:
+    # Ignored and blocked signals survive exec, and the caller's must not keep `abort` from working.
+    for number in (signal.SIGCHLD, signal.SIGTERM):
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    gc.disable()  # as in cli/entry.py
+    from cw_snapshot.cli.main import run
+    from cw_snapshot.coordinator.limits import forbid_core_dumps
+
+    forbid_core_dumps()
+    with os.fdopen(os.dup(1), "wb") as answer:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        return run(lambda result: pickle.dump(result, answer))
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

@@ -1,0 +1,61 @@
+"""The settings that calls accept, and the rows of `list` and `ps`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from os import PathLike
+from typing import Any, Literal, TypedDict
+
+
+class Options(TypedDict, total=False):
+    """Settings for one call (docs/settings.md). They override the configuration file and the environment."""
+
+    config: str | PathLike[str]
+    state_dir: str | PathLike[str]
+    repository: str | PathLike[str]
+    passphrase_file: str | PathLike[str]
+    key_file: str | PathLike[str]
+    cluster: str | PathLike[str]
+    max_pause: timedelta | str
+    threads: int
+    limit_memory: int | str
+    """Bytes, or a size such as `2G`."""
+    compression: Literal["fast", "auto", "small"]
+    trust: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """A snapshot as `list --json` reports it."""
+
+    job: str
+    snapshot: str
+    """Its id."""
+    name: str | None
+    pinned: bool
+    marked: bool
+    """It is damaged or failed to restore; `latest:JOB` skips it."""
+    incarnation: int
+    created: datetime
+    nodes: list[str]
+    summary: dict[str, Any] = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A job's newest incarnation as `ps --json` reports it."""
+
+    id: str
+    state: Literal["running", "ended", "lost", "elsewhere", "partial", "unknown"]
+    incarnation: int
+    command: list[str]
+    started: datetime
+    user: str
+    labels: dict[str, str]
+    restored_from: str
+    nodes: list[str] = field(default_factory=list)
+    """Empty for a job on this machine."""
+    exit_code: int | None = None
+    """Like `signal`, known only for a job that has ended on this machine."""
+    signal: int = 0

@@ -1,0 +1,40 @@
+"""What `--version` prints."""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Iterator
+from importlib.metadata import version
+
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.native import native_dir
+
+
+def version_lines() -> Iterator[str]:
+    """Scripts parse the first line. A missing part is reported, and is no error."""
+    ours = version("cw-snapshot")
+    yield f"cw-snapshot, version {ours}"
+    yield f"native parts {_native(ours)}"
+    yield f"criu {_criu()}"
+    yield f"Python {platform.python_version()}, Linux {platform.release()}, {platform.machine()}"
+
+
+def _native(ours: str) -> str:
+    try:
+        folder = native_dir()
+    except (CwError, OSError):
+        return "not found: install cw-snapshot again"
+    try:
+        found = (folder / "VERSION").read_text(errors="replace").strip()
+    except OSError:
+        found = "of an unknown version"
+    return f"{found} ({folder})" + ("" if found == ours else ": install cw-snapshot again")
+
+
+def _criu() -> str:
+    try:
+        criu = find_criu()
+    except (CwError, OSError):
+        return "not found: see `cw-snapshot doctor`"
+    return f"{criu.version_text} ({criu.binary})"

@@ -1,0 +1,102 @@
+"""The Python API, on real jobs."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor, wait
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+import cw_snapshot as cw
+from cw_snapshot.cli.known_names import Kind, known_names
+from cw_snapshot.coordinator.records.operation_records import by_age, read_record
+from tests.engine import Engine
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture
+def where(engine: Engine) -> cw.Options:
+    return {"state_dir": engine.state, "repository": engine.repository}
+
+
+def test_the_import_is_lazy_and_every_name_is_documented() -> None:
+    script = "import sys; before = set(sys.modules); import cw_snapshot; print(*set(sys.modules) - before)"
+    imported = subprocess.check_output([sys.executable, "-I", "-c", script], text=True).split()
+    assert [name for name in imported if name.partition(".")[0] not in sys.stdlib_module_names] == [
+        "cw_snapshot"
+    ]
+    assert Path(cw.__file__).with_name("py.typed").exists()
+    manual = (Path(__file__).parents[2] / "docs" / "python.md").read_text()
+    assert all(getattr(cw, name).__doc__ and f"`{name}" in manual for name in cw.__all__)
+
+
+def test_take_and_restore(engine: Engine, where: cw.Options) -> None:
+    engine.counter()
+    assert cw.snapshots("counter", **where) == []
+    with ThreadPoolExecutor() as pool:
+        taking = pool.submit(
+            cw.take, "counter", name="best", stop=True, max_pause=timedelta(minutes=1), **where
+        )
+    taken = taking.result()
+    assert isinstance(taken, cw.TakeReport)
+    assert taken.stopped_job and taken.pages["stored_bytes"] and taken.processes and taken.durable_seconds
+    (found,) = cw.snapshots(**where)
+    assert (found.snapshot, found.name, found.created.utcoffset()) == (taken.snapshot, "best", timedelta())
+    assert "best" in known_names(Kind.SNAPSHOT, where)
+    assert cw.restore(found, files="rewind", **where).incarnation == 1
+    engine.wait_lines("counter", 2)
+    (job,) = cw.jobs(**where)
+    assert (job.id, job.state, job.restored_from) == ("counter", "running", taken.snapshot)
+
+
+def test_errors_are_those_of_the_commands(where: cw.Options) -> None:
+    with pytest.raises(cw.SnapshotNotFoundError, match="--help") as missing:
+        cw.restore("--help", **where)
+    assert str(pickle.loads(pickle.dumps(missing.value))) == str(missing.value)  # noqa: S301
+    with pytest.raises(cw.CwError, match="--pid") as wrong:
+        cw.take(pid=0, **where)
+    assert wrong.value.exit_code is cw.ExitCode.USAGE
+    with pytest.raises(TypeError, match="'repo'"):
+        cw.jobs(repo="x", **where)
+
+
+@pytest.mark.parametrize(("number", "exit_code"), [(signal.SIGTERM, 4), (signal.SIGKILL, 1)])
+def test_signals_for_the_operation_spare_the_caller(
+    engine: Engine, where: cw.Options, number: int, exit_code: int
+) -> None:
+    """`abort` sends SIGTERM to the process in the record."""
+    engine.counter()
+
+    def take() -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # as the threads of servers do
+        cw.take("counter", **where)
+
+    with ThreadPoolExecutor() as pool:
+        taking = pool.submit(take)
+        while not (records := [record for record in map(read_record, by_age(engine.state)) if record]):
+            assert not wait([taking], 0.001).done, taking.exception()
+        assert records[0]["command"]["pid"] != os.getpid()
+        os.kill(records[0]["command"]["pid"], number)
+    assert taking.exception().exit_code == exit_code
+    engine.wait_lines("counter", 2)
+
+
+def test_an_interrupt_of_the_caller_ends_the_call(engine: Engine) -> None:
+    os.mkfifo(key := engine.folder / "key", 0o600)
+    script = "import cw_snapshot, signal; signal.signal(signal.SIGINT, signal.default_int_handler)\n"
+    script += f"cw_snapshot.snapshots(key_file={str(key)!r})"
+    with (
+        subprocess.Popen([sys.executable, "-c", script], env=engine.environment) as caller,
+        key.open("wb", 0) as held,
+    ):
+        caller.send_signal(signal.SIGINT)
+        assert caller.wait() == -signal.SIGINT
+        with pytest.raises(BrokenPipeError):  # the process that read the key is gone
+            held.write(b"x")
