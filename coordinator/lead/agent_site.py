@@ -29,6 +29,7 @@ from cw_snapshot.coordinator.protocol.links import Facts, Links
 from cw_snapshot.coordinator.protocol.orders import Order
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.orders import to_wire
+from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs import JobNotFoundError, now_text
 from cw_snapshot.coordinator.records.operation_records import last_durable
@@ -124,9 +125,18 @@ class AgentSite(Site):
         begins = {m: to_wire(order, self.settings, gpu=gpu) for m, order in zip(members, orders, strict=True)}
         for begin in begins.values():
             begin.MergeFrom(common)
+        self._refuse_old_agents(nodes, max(begin.protocol for begin in begins.values()))
         return NodeLinks(
             {m: self._clients[node] for m, node in zip(members, nodes, strict=True)}, begins, broker
         )
+
+    def _refuse_old_agents(self, nodes: Sequence[str], wanted: int) -> None:
+        """They would refuse too, but gRPC may lose the reason when a stream ends while we write to it."""
+        if old := [node for node in dict.fromkeys(nodes) if self._facts[node].protocol < wanted]:
+            facts, evidence = self._facts[old[0]], [f"too old: {', '.join(old)}"]
+            raise NewerProtocolError(
+                wanted=wanted, node=old[0], version=facts.version, known=facts.protocol, evidence=evidence
+            )
 
     def before(self, phase: Phase) -> None:
         if phase is Phase.PAGES:

@@ -86,15 +86,6 @@ class OldEpochError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-class NewerProtocolError(CwError):
-    """The coordinator speaks protocol {wanted}, the agent on {node} (cw-snapshot {version}) only {known}.
-
-    Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
-    """
-
-    exit_code = ExitCode.REFUSED
-
-
 class WorkerDiedError(CwError):
     """The process that ran the operation on this node died ({how}); its guard repairs the node.
 
@@ -223,7 +214,7 @@ class Agent:
             first = next(messages)
             begin = first.begin
             if begin.protocol > service.PROTOCOL:
-                raise NewerProtocolError(
+                raise remote_errors.NewerProtocolError(
                     wanted=begin.protocol,
                     known=service.PROTOCOL,
                     node=self._node,

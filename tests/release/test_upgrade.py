@@ -166,7 +166,7 @@ def test_a_rolling_upgrade(engine: Engine, lasting: Path, tmp_path_factory: pyte
 
     def assert_move_refused_by(*old: str) -> None:
         error = today(*move, exits=3)
-        assert any(node in error["message"] for node in old), error
+        assert error["evidence"] == [f"too old: {', '.join(old)}"], error
         assert error["code"] == "newer-protocol", error
         assert_counts_on(engine, 2)
 

@@ -28,6 +28,15 @@ class RemoteError(CwError):
         return str(self._code)
 
 
+class NewerProtocolError(CwError):
+    """The coordinator speaks protocol {wanted}, the agent on {node} (cw-snapshot {version}) only {known}.
+
+    Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
 def error_document(error: BaseException) -> dict[str, Any]:
     """An error as it is sent to others, and as `--json` prints it."""
     if isinstance(error, OSError):
