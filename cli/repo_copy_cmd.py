@@ -24,10 +24,10 @@ from cw_snapshot.cli.tables import print_table, size_text
 from cw_snapshot.coordinator.priority import yield_to_job
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.errors import IntegrityError, KeyNeededError, SnapshotNotFoundError
-from cw_snapshot.storage.interfaces import ChunkBroker
 
 if TYPE_CHECKING:
     from cw_snapshot.storage.commit import SnapshotRef
+    from cw_snapshot.storage.interfaces import ChunkBroker
     from cw_snapshot.storage.keys import Secret
     from cw_snapshot.storage.repository import Repository
     from cw_snapshot.storage.writer import TreeWriter, WriteStats

@@ -183,7 +183,7 @@ def test_a_rolling_upgrade(engine: Engine, lasting: Path, tmp_path_factory: pyte
         today("take", "job")
         restart_agent(lab, "n2")
         today(*move)
-        assert {"perl", "cw-routes"} <= restart_agent(lab, "n3")
+        assert {"perl", "cw-routes"} <= restart_agent(lab, "n2")  # it translates for the moved peer
         assert_counts_on(engine, 2)
         where = {"state_dir": engine.state, "repository": engine.repository, "cluster": lab.cluster_file}
         assert [job.nodes for job in cw_snapshot.jobs(**where)] == [["n3", "n2"]]
