@@ -93,9 +93,12 @@ class Installation:
         self._package = site / "cw_snapshot"
         self._install(source, source)
 
+    def uninstall(self) -> None:
+        shutil.rmtree(self._package)
+
     def upgrade(self) -> None:
         """Delete the package and put today's at its path, as pip does."""
-        shutil.rmtree(self._package)
+        self.uninstall()
         self._install(_ROOT, _SITE)
 
     def _install(self, source: Path, built: Path) -> None:

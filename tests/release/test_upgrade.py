@@ -88,6 +88,8 @@ def test_an_upgrade_beneath_a_local_job(installation: Installation, installed: C
     assert_counts_on(installed.engine, 1)
     installation.upgrade()
     take_and_restore(installed)
+    installation.uninstall()
+    assert_counts_on(installed.engine, 1)
 
 
 @pytest.mark.lab
