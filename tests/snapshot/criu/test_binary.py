@@ -11,7 +11,7 @@ from cw_snapshot.snapshot.criu.binary import Criu, system_criu
 
 @pytest.mark.parametrize(
     "place",
-    ["lib/python3/dist-packages", "lib/python3.9/site-packages", "lib64/python3.13/site-packages", "venv"],
+    ["lib/python3/dist-packages", "lib/python3.9/site-packages", "lib64/python3.13/site-packages", "lib", "venv"],
 )
 def test_pycriu_is_found_where_it_is_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
@@ -23,6 +23,9 @@ def test_pycriu_is_found_where_it_is_installed(
     for folder in {package, tmp_path / "venv/pycriu"}:
         folder.mkdir(parents=True)
         (folder / "rpc_pb2.py").touch()
-    monkeypatch.setenv("PATH", str(binary.parent))
+    too_old = tmp_path / "criu"
+    too_old.write_text("#!/bin/sh\necho Version: 3.16\n")
+    too_old.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{too_old.parent}:{binary.parent}")
     monkeypatch.syspath_prepend(tmp_path / "venv")
     assert system_criu() == Criu(binary, (4, 2), package)

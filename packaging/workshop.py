@@ -1,0 +1,77 @@
+"""What all steps of a release share: places, the version, the cache, running programs."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import platform
+import shutil
+import subprocess
+import sys
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NoReturn
+
+HERE = Path(__file__).resolve().parent
+SOURCE = HERE.parent
+LOCKS = HERE / "locks"
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "cw-snapshot")
+PROJECT = tomllib.loads((SOURCE / "pyproject.toml").read_text())["project"]
+VERSION = PROJECT["version"]
+HOST = platform.machine()
+DEBIAN_ARCH = {"x86_64": "amd64", "aarch64": "arm64"}
+GLIBC = "2.28"
+PYTHON = "3.13"
+HOME = "opt/cw-snapshot"
+"""Where the packages and the image put the bundle."""
+
+
+def fail(why: str) -> NoReturn:
+    sys.exit(f"release: {why}")
+
+
+def run(*command: object, **options: Any) -> str:
+    """Run a program and return its output. If it fails, show all it said and exit."""
+    words = list(map(str, command))
+    if not shutil.which(words[0]):
+        fail(f"{words[0]} is not installed")
+    done = subprocess.run(words, capture_output=True, text=True, check=False, **options)
+    if done.returncode:
+        fail(f"{' '.join(words)} failed:\n{done.stdout}{done.stderr}")
+    return str(done.stdout)
+
+
+def sha256(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def write(path: Path, content: str | bytes, mode: int = 0o644) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.unlink(missing_ok=True)  # it may be a hard link into the cache
+    path.write_bytes(content.encode() if isinstance(content, str) else content)
+    path.chmod(mode)
+
+
+def link_tree(source: Path, target: Path) -> None:
+    """Copy a folder by hard links."""
+    target.mkdir(parents=True, exist_ok=True)
+    run("cp", "-alT", source, target)
+
+
+def cached(name: str, inputs: list[Path], make: Callable[[Path], None]) -> Path:
+    """A folder that `make` fills once for each content of `inputs`."""
+    key = hashlib.sha256("".join(map(sha256, inputs)).encode()).hexdigest()[:16]
+    folder = CACHE / f"{name}-{key}"
+    with folder.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.exists():
+            print(f"release: preparing {name}", file=sys.stderr)
+            draft = folder.with_suffix(".draft")
+            shutil.rmtree(draft, ignore_errors=True)
+            draft.mkdir()
+            make(draft)
+            draft.rename(folder)
+    return folder
