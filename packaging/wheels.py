@@ -9,7 +9,7 @@ import sysconfig
 from pathlib import Path
 
 import inputs
-from workshop import CACHE, GLIBC, SOURCE, run, write
+from workshop import CACHE, GLIBC, LOCKS, SOURCE, run, sha256, write
 
 ZIG = Path(sysconfig.get_path("platlib"), "ziglang")
 LINKED_IN = {
@@ -30,7 +30,10 @@ def compiler(arch: str, work: Path, language: str = "cc") -> Path:
     return work / language
 
 
-def build(arch: str, work: Path) -> Path:
+def build(arch: str, out: Path) -> Path:
+    # Kept for the next build, unless the compiler or its options change.
+    work = SOURCE / "build" / f"{arch}-{sha256(Path(__file__))[:8]}-{sha256(LOCKS / 'tools.txt')[:8]}"
+    out.mkdir()
     conda = inputs.conda(arch)
     texts = {name: ZIG / text for name, (_, text) in LINKED_IN.items()}
     for name, text in {**texts, "zstd": conda / "zstd/info/licenses/LICENSE"}.items():
@@ -59,5 +62,5 @@ def build(arch: str, work: Path) -> Path:
         **{f"cmake.define.{name}": str(value) for name, value in defines.items()},
     }
     environment = {name: os.environ[name] for name in ("PATH", "SOURCE_DATE_EPOCH")}  # no CFLAGS
-    run(sys.executable, "-I", "-c", _BUILD, work, settings, cwd=SOURCE, env=environment)
-    return next(work.glob("*.whl"))
+    run(sys.executable, "-I", "-c", _BUILD, out, settings, cwd=SOURCE, env=environment)
+    return next(out.glob("*.whl"))

@@ -19,7 +19,14 @@ from cw_snapshot.snapshot.criu import binary
 from tests.cli.conftest import Run
 
 LOADER = str(native.loader_in(Path()))
-FILES = [LOADER, "criu", "nft", "packages.txt", "usr/sbin/criu", "usr/lib/python3/dist-packages/pycriu/__init__.py"]
+FILES = [
+    LOADER,
+    "criu",
+    "nft",
+    "packages.txt",
+    "usr/sbin/criu",
+    "usr/lib/python3/dist-packages/pycriu/__init__.py",
+]
 
 
 @pytest.fixture
@@ -61,7 +68,11 @@ def test_installs_once_unless_forced(run: Run, folder: Path, tmp_path: Path) -> 
 
 @pytest.mark.parametrize(
     ("files", "version", "said"),
-    [(FILES[1:], "4.2", "has no criu for"), ([*FILES, "../../x"], "4.2", "unexpected"), (FILES, "", "not start")],
+    [
+        (FILES[1:], "4.2", "has no criu for"),
+        ([*FILES, "../../x"], "4.2", "unexpected"),
+        (FILES, "", "not start"),
+    ],
 )
 def test_a_bad_bundle_leaves_the_old_criu(
     run: Run, folder: Path, tmp_path: Path, files: list[str], version: str, said: str

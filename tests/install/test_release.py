@@ -70,13 +70,16 @@ def test_the_bundle_moves_a_job_between_nodes(release: Path, tmp_path: Path) -> 
 
 
 def test_the_bundle_trusts_the_machines_authorities(release: Path, tmp_path: Path) -> None:
-    ask = "import ssl, botocore.httpsession as s; print(s.get_cert_path(True), ssl.get_default_verify_paths()[1])"
+    ask = "import ssl, botocore.httpsession as s; "
+    ask += "print(s.get_cert_path(True), ssl.get_default_verify_paths()[1])"
     script = f"""
         mkdir -p /etc/ssl/certs /etc/pki/tls/certs
         touch /etc/pki/tls/certs/ca-bundle.crt
         /given/*/libexec/python3 -I -c '{ask}'
     """
-    assert "/etc/pki/tls/certs/ca-bundle.crt /etc/ssl/certs\n" in with_bundle("trixie", release, tmp_path, script)
+    assert "/etc/pki/tls/certs/ca-bundle.crt /etc/ssl/certs\n" in with_bundle(
+        "trixie", release, tmp_path, script
+    )
 
 
 @pytest.mark.parametrize("suite", SUITES)
@@ -109,7 +112,11 @@ def test_the_image(release: Path, tmp_path: Path) -> None:
     podman = ["podman", f"--root={tmp_path}", "--storage-driver=vfs", "--cgroup-manager=cgroupfs"]
     podman += ["--events-backend=none", "--runtime=runc"]
     options = ["--rm", "--privileged", "--network=none", "--ulimit=nofile=1024", "--ulimit=nproc=9000"]
-    options += [f"--volume={HERE}:/tests:ro", "--entrypoint=sh", "--env=JOB=while sleep 1; do mkdir -p alive; done"]
+    options += [
+        f"--volume={HERE}:/tests:ro",
+        "--entrypoint=sh",
+        "--env=JOB=while sleep 1; do mkdir -p alive; done",
+    ]
     image = f"oci-archive:{one(release, '.oci.tar')}"
     run(*own, *podman, "run", *options, image, "-exc", ". /tests/steps.sh; start; take_stop_restore")
 

@@ -11,7 +11,13 @@ from cw_snapshot.snapshot.criu.binary import Criu, system_criu
 
 @pytest.mark.parametrize(
     "place",
-    ["lib/python3/dist-packages", "lib/python3.9/site-packages", "lib64/python3.13/site-packages", "lib", "venv"],
+    [
+        "lib/python3/dist-packages",
+        "lib/python3.9/site-packages",
+        "lib64/python3.13/site-packages",
+        "lib",
+        "venv",
+    ],
 )
 def test_pycriu_is_found_where_it_is_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
