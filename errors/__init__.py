@@ -6,6 +6,7 @@ user reads; see :class:`CwError`.
 Internal: the public API is what `cw_snapshot` itself exports.
 """
 
+from cw_snapshot.errors import missing_calls
 from cw_snapshot.errors.base import (
     CwError,
     ExitCode,
@@ -23,3 +24,5 @@ __all__ = [
     "SystemFailedError",
     "UsageError",
 ]
+
+missing_calls.supply()

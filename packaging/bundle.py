@@ -31,6 +31,8 @@ def assemble(arch: str, site: Path, root: Path, host: Path) -> None:
     link_tree(runtime(arch), root)
     link_tree(site, root / SITE)
     compile_bytecode(runtime(HOST), root, f"{SITE}/cw_snapshot")
+    if arch == HOST:
+        run(root / INTERPRETER, "-I", "-B", HERE / "check_python.py")
     (root / "bin").mkdir()
     run(wheels.compiler(arch, root.parent), HERE / "launcher.c", "-o", root / "bin/cw-snapshot")
     run(host / INTERPRETER, "-I", "-B", "-m", "cw_snapshot.cli.shipped", root / "share")

@@ -29,6 +29,7 @@ mount --rbind /dev dev
 mount -t tmpfs shm dev/shm
 mount -t tmpfs -o mode=755 run run
 ip link set lo up
+echo "127.0.0.1 localhost" >etc/hosts
 eval "$outside"
 pivot_root . old
 umount -l /old

@@ -1,0 +1,44 @@
+"""System calls that a Python built for glibc 2.17 lacks, whatever it runs on: conda's, and so the bundle's.
+
+This is here because every room, and the API, imports this package.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+
+_MFD_CLOEXEC = 1
+# The same on all architectures (include/uapi/asm-generic/unistd.h).
+_SYS_PIDFD_SEND_SIGNAL = 424
+_SYS_PIDFD_OPEN = 434
+
+
+def _libc(function: str, *arguments: int | bytes | None) -> int:
+    import ctypes  # late: most commands never get here
+
+    words = [ctypes.c_long(value) if isinstance(value, int) else value for value in arguments]
+    result: int = ctypes.CDLL(None, use_errno=True)[function](*words)
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+
+def _memfd_create(name: str, flags: int = _MFD_CLOEXEC) -> int:
+    return _libc("memfd_create", os.fsencode(name), flags)
+
+
+def _pidfd_open(pid: int, flags: int = 0) -> int:
+    return _libc("syscall", _SYS_PIDFD_OPEN, pid, flags)
+
+
+def _pidfd_send_signal(pidfd: int, sig: int, siginfo: None = None, flags: int = 0) -> None:
+    _libc("syscall", _SYS_PIDFD_SEND_SIGNAL, pidfd, sig, siginfo, flags)
+
+
+def supply() -> None:
+    """Add them to `os` and `signal` under their usual names, where they are missing."""
+    vars(os).setdefault("MFD_CLOEXEC", _MFD_CLOEXEC)
+    vars(os).setdefault("memfd_create", _memfd_create)
+    vars(os).setdefault("pidfd_open", _pidfd_open)
+    vars(signal).setdefault("pidfd_send_signal", _pidfd_send_signal)
