@@ -11,7 +11,6 @@ from cw_snapshot.coordinator.node.leftovers import Leftover, find_leftovers
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.guard import JobHarmedError
-from cw_snapshot.snapshot.preflight.machine_checks import all_checks
 
 _MARK = {Severity.OK: "ok  ", Severity.WARNING: "warn", Severity.REFUSAL: "FAIL"}
 
@@ -47,6 +46,8 @@ def _print(findings: list[Finding]) -> None:
 @click.option("--fix", is_flag=True, help="Clean up after takes and restores that died.")
 def doctor_command(context: Context, fix: bool) -> int:
     """Check that this machine can take and restore snapshots, and find leftovers of dead operations."""
+    from cw_snapshot.snapshot.preflight.machine_checks import all_checks
+
     findings = all_checks()
     if os.geteuid() == 0:
         for leftover in find_leftovers():

@@ -17,7 +17,7 @@ import wheels
 from workshop import CACHE, DEBIAN_ARCH, HOST, SOURCE, VERSION, run, sha256, write
 
 FORMATS = {"bundle": formats.bundle, "deb": formats.deb, "rpm": formats.rpm, "image": formats.image}
-KINDS = ["wheel", *FORMATS, "sources"]
+KINDS = ["wheel", *FORMATS]
 
 
 def build(arches: list[str], kinds: list[str], work: Path, fast: bool) -> Iterator[Path]:
@@ -50,7 +50,9 @@ def build(arches: list[str], kinds: list[str], work: Path, fast: bool) -> Iterat
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/release", description=__doc__)
     parser.add_argument("--arch", action="append", choices=DEBIAN_ARCH, help=f"repeatable; default: {HOST}")
-    parser.add_argument("--only", action="append", choices=KINDS, help="repeatable; default: all")
+    parser.add_argument(
+        "--only", action="append", choices=[*KINDS, "sources"], help="repeatable; default: all but sources"
+    )
     parser.add_argument("--out", type=Path, default=SOURCE / "dist", metavar="DIR", help="default: dist")
     parser.add_argument("--fast", action="store_true", help="compress lightly, for tests")
     parser.add_argument("--relock", action="store_true", help="pin the newest versions; build nothing")
