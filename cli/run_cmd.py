@@ -11,8 +11,8 @@ from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.start_options import start_options, tell_start
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
 from cw_snapshot.coordinator.records.jobs import JobState, wait
-from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.snapshot.criu.binary import CriuMissingError, find_criu
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot.criu.binary import find_criu
 
 
 @command(
@@ -81,8 +81,8 @@ def run_command(
 def _warn_without_criu(job: str) -> None:
     try:
         find_criu()
-    except (CriuMissingError, OSError) as error:
-        note(f"warning: job {job} runs, but can't be snapshotted until criu is installed.\n{error}")
+    except (CwError, OSError) as error:
+        note(f"warning: job {job} runs, but can't be snapshotted yet.\n{error}")
 
 
 def _refuse_if_on_nodes(context: Context, job: str) -> None:

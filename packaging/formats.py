@@ -100,10 +100,13 @@ def rpm(root: Path, arch: str, work: Path, fast: bool) -> Path:
 
 
 def _image_system(root: Path, arch: str, system: Path) -> None:
-    """The bundle, with criu's libraries as the system's, and a shell."""
+    """The bundle, glibc and a shell."""
     link_tree(root, system / HOME)
     lib, loader = f"usr/lib/{arch}-linux-gnu", linking.LOADER[arch]
-    _link(system / lib, f"/{HOME}/{CRIU}/{lib}")
+    # Copies: criu's loader is its executable, which a restored process can't replace while it maps that file
+    # (kernel/fork.c, replace_mm_exe_file).
+    for name in (loader, *linking.LIBC):
+        write(system / lib / name, (root / CRIU / lib / name).read_bytes(), 0o755)
     _link(system / "usr/lib" / loader, f"/{lib}/{loader}")
     for name, target in (("bin", "usr/bin"), ("lib", "usr/lib"), ("lib64", "usr/lib")):
         _link(system / name, target)

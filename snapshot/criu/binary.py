@@ -13,14 +13,15 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.native import bundle_dir, loader_in, search_path, tool
+from cw_snapshot.errors import CwError, ExitCode, NativePartsMissingError
+from cw_snapshot.snapshot.native import bundle_dir, loader_in, native_dir, search_path, tool
 
 MINIMUM = (4, 1)
 """Oldest criu whose callbacks, nftables lock and PAGEMAP_SCAN use we know to work."""
@@ -39,6 +40,17 @@ class CriuMissingError(CwError):
 
     Fix: run `cw-snapshot setup-criu BUNDLE` with the path or URL of a release's .tar.zst file, or install
     criu >= 4.1 and pycriu (python3-pycriu or python3-criu). In a source folder, `scripts/setup` does it.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class UnusablePathError(CwError):
+    """criu can't load our libraries from {folder}: that path has a space or a colon.
+
+    Fix: install or mount cw-snapshot at a path without them.
+
+    ld.so(8) splits its list of preloads there, has no escape for them, and goes on without the library.
     """
 
     exit_code = ExitCode.REFUSED
@@ -165,7 +177,11 @@ def find_criu() -> Criu:
     """The criu to use.
 
     :raises CriuMissingError: with what is wrong with each one that was found.
+    :raises UnusablePathError: no criu can work with this installation.
     """
+    with suppress(NativePartsMissingError):  # reported where they are needed
+        if re.search("[ :]", str(folder := native_dir())):
+            raise UnusablePathError(folder=folder)
     found = usable_criu()
     if found is None:
         why = list(map(str, _on_path())) or ["no criu on PATH"]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.criu.binary import Criu, system_criu
+from cw_snapshot.snapshot.criu.binary import Criu, UnusablePathError, find_criu, system_criu
 
 
 @pytest.mark.parametrize(
@@ -35,3 +35,12 @@ def test_pycriu_is_found_where_it_is_installed(
     monkeypatch.setenv("PATH", f"{too_old.parent}:{binary.parent}")
     monkeypatch.syspath_prepend(tmp_path / "venv")
     assert system_criu() == Criu(binary, (4, 2), package)
+
+
+@pytest.mark.parametrize("name", ["my tools", "v:1"])
+def test_a_path_that_cannot_be_preloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    (tmp_path / name).mkdir()
+    (tmp_path / name / "cw-init").touch()
+    monkeypatch.setenv("CW_SNAPSHOT_NATIVE_DIR", str(tmp_path / name))
+    with pytest.raises(UnusablePathError, match=name):
+        find_criu.__wrapped__()
