@@ -35,6 +35,8 @@ struct cw_sve {
 	} set;
 };
 
+_Static_assert(offsetof(struct cw_sve, set) == 280, "stored layout");
+
 /* The arguments of ptrace(2), for the libraries that replace it. */
 struct cw_ptrace {
 	long request, tid, address, data;

@@ -1,0 +1,25 @@
+"""Runs inside the machine: kill criu after it has dumped the given pid, so that the guard repairs the job."""
+
+import os
+import signal
+import sys
+from contextlib import suppress
+from datetime import timedelta
+
+from cw_snapshot.coordinator.protocol.deadlines import JobSize, take_limits
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.criu.session import CriuDiedError
+from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.take import NodeTake
+
+pid = int(sys.argv[1])
+limits = take_limits(JobSize(2, 0), timedelta(minutes=1), stop=False)
+take = NodeTake(tree.find(pid), criu=find_criu(), name="doomed", limits=limits)
+take.open()
+take.stop()
+take.skeleton()
+criu = int(procfs.status(pid)["TracerPid"])
+assert criu
+os.kill(criu, signal.SIGKILL)
+with suppress(CriuDiedError):
+    take.abort()
