@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 _Row = TypeVar("_Row", Job, Snapshot)
 _log = logging.getLogger("cw_snapshot")
+_log.addHandler(logging.NullHandler())  # or logging prints warnings in a program that has not configured it
 _LAST_LINES = 10
 
 
@@ -36,7 +37,7 @@ class NoResultError(CwError):
 
 
 def take(
-    job: str | None = None,
+    job: str | Job | None = None,
     *,
     pid: int | None = None,
     name: str | None = None,
@@ -57,7 +58,7 @@ def take(
     :raises CwError: its `exit_code` says what became of the job.
     """
     words = _flags(stop=stop, gpu=gpu, collapse=collapse, force=force) + _values(pid=pid, name=name)
-    return cast("TakeReport", _call("take", words, job, settings))
+    return cast("TakeReport", _call("take", words, _id(job), settings))
 
 
 def restore(
@@ -91,13 +92,13 @@ def restore(
     return cast("RestoreReport", _call("restore", words, token, settings))
 
 
-def snapshots(job: str | None = None, **settings: Unpack[Options]) -> list[Snapshot]:
+def snapshots(job: str | Job | None = None, **settings: Unpack[Options]) -> list[Snapshot]:
     """All snapshots or those of one job, oldest first. One whose commit is damaged is logged and left out.
 
     :raises CwError: the repository can't be read.
     """
     try:
-        document = _call("list", [], job, settings)
+        document = _call("list", [], _id(job), settings)
     except SnapshotNotFoundError:
         return []
     for problem in document["damaged"]:
@@ -113,6 +114,10 @@ def jobs(*, ended: bool = False, **settings: Unpack[Options]) -> list[Job]:
     """
     document = _call("ps", _flags(all=ended), None, settings)
     return [_row(Job, one, "started") for one in (*document["jobs"], *document["cluster_jobs"])]
+
+
+def _id(job: str | Job | None) -> str | None:
+    return job.id if isinstance(job, Job) else job
 
 
 def _flags(**flags: bool) -> list[str]:

@@ -54,6 +54,12 @@ def test_take_and_restore(engine: Engine, where: cw.Options) -> None:
     engine.wait_lines("counter", 2)
     (job,) = cw.jobs(**where)
     assert (job.id, job.state, job.restored_from) == ("counter", "running", taken.snapshot)
+    assert cw.snapshots(job, **where) == [found]
+
+
+def test_warnings_are_not_printed() -> None:
+    script = "from cw_snapshot import take; import logging; logging.getLogger('cw_snapshot').warning('x')"
+    assert not subprocess.check_output([sys.executable, "-c", script], stderr=subprocess.STDOUT)
 
 
 def test_errors_are_those_of_the_commands(where: cw.Options) -> None:
