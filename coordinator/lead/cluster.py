@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -30,6 +32,7 @@ CALL = timedelta(seconds=10)
 """Timeout for calls that an agent answers immediately."""
 _SETTLE = timedelta(seconds=3)
 """A paused job may be waiting for the other nodes' answers."""
+_channels = count()
 
 
 class ClusterFileError(CwError):
@@ -199,7 +202,16 @@ async def _channel(
     address: str, credentials: grpc.ChannelCredentials, options: Sequence[tuple[str, Any]]
 ) -> grpc.aio.Channel:
     """A channel belongs to the loop that it was made on."""
-    return grpc.aio.secure_channel(address, credentials, options=options)
+    # By default gRPC prints events that we report ourselves, such as an agent that stops. It reads this
+    # variable once, at its first channel. Jobs must not inherit it.
+    quiet = next(_channels) == 0 and "GRPC_VERBOSITY" not in os.environ
+    if quiet:
+        os.environ["GRPC_VERBOSITY"] = "ERROR"
+    try:
+        return grpc.aio.secure_channel(address, credentials, options=options)
+    finally:
+        if quiet:
+            del os.environ["GRPC_VERBOSITY"]
 
 
 async def _close_all(clients: Iterable[AgentClient]) -> None:
