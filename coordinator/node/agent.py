@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.node.move_watch import MoveWatch
 from cw_snapshot.coordinator.node.spawning import Workers
 from cw_snapshot.coordinator.node.start import Place, StartRequest, start_tree
 from cw_snapshot.coordinator.node.wire_checks import check_begin, check_folder
+from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.epochs import Epochs
 from cw_snapshot.coordinator.protocol.tls import COORDINATOR, Identity
 from cw_snapshot.coordinator.protocol.verdicts import Verdict
@@ -208,11 +209,21 @@ class Agent:
     def operate(
         self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext
     ) -> Iterator[wire.FromNode]:
-        """Hand an operation to its own worker and relay the messages."""
+        """Hand an operation to its own worker and relay the messages.
+
+        After a no, the call stays open until the coordinator stops sending: if one of its writes meets the
+        end of the call, grpc.aio reports an internal error instead of our status (aio/_call.py, `_write`).
+        """
         try:
             _check_caller(context)
             first = next(messages)
-            begin = first.begin
+        except StopIteration:
+            return
+        except Exception as error:
+            _tell(context, error)
+            return
+        begin = first.begin
+        try:
             if begin.protocol > service.PROTOCOL:
                 raise remote_errors.NewerProtocolError(
                     wanted=begin.protocol,
@@ -226,10 +237,10 @@ class Agent:
             if not service.is_plan(begin) and not self._epochs.begin(tree, begin.epoch):
                 seen = self._epochs.newest(tree)
                 raise OldEpochError(epoch=begin.epoch, job=begin.job, seen=seen)
-        except StopIteration:
-            return
         except Exception as error:  # a full disk, for example
-            _tell(context, error)
+            why = remote_errors.to_text(error)
+            yield wire.FromNode(vote=wire.Vote(epoch=begin.epoch, phase=Phase.ABORT, yes=False, json=why))
+            _drain(messages)
             return
         self._under_way.append(begin)
         record = self._settings.state_dir / "operations" / f"{begin.operation}.{begin.tree}"
@@ -238,9 +249,12 @@ class Agent:
         with theirs:
             worker = self.workers.start(theirs, _S3 if begin.repository.startswith("s3://") else ())
         frames.send(first)
-        threading.Thread(target=_forward, args=(messages, frames), daemon=True).start()
+        forwarding = threading.Thread(target=_forward, args=(messages, frames), daemon=True)
+        forwarding.start()
+        said_no = False
         try:
             while (message := frames.receive(wire.FromNode())) is not None:
+                said_no |= message.HasField("vote") and not message.vote.yes
                 yield message
             frames.end()
             if status := worker.wait():
@@ -253,6 +267,8 @@ class Agent:
             frames.close()
             self._under_way.remove(begin)
             self.moves.wake()
+        if said_no:
+            forwarding.join()
 
 
 def _how(status: int) -> str:
@@ -272,11 +288,18 @@ def _facts(view: JobView) -> wire.JobFacts:
 
 
 def _forward(messages: Iterator[wire.ToNode], frames: Frames) -> None:
-    """Relay from the coordinator to the worker until either is gone."""
+    """Relay from the coordinator to the worker while both are there. Returns when the coordinator is done."""
     with suppress(grpc.RpcError, OSError, Exception):
         for message in messages:
             frames.send(message)
     frames.end()
+    _drain(messages)
+
+
+def _drain(messages: Iterator[wire.ToNode]) -> None:
+    with suppress(grpc.RpcError):
+        for _ in messages:
+            pass
 
 
 def _check_caller(context: grpc.ServicerContext) -> None:

@@ -17,7 +17,8 @@ from cw_snapshot.coordinator.lead.cluster import AgentClient, Cluster, ClusterFi
 from cw_snapshot.coordinator.node import agent
 from cw_snapshot.coordinator.node.agent import NotCoordinatorError
 from cw_snapshot.coordinator.protocol import tls
-from cw_snapshot.coordinator.protocol.links import Ended
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.links import Answer, Ended
 from cw_snapshot.coordinator.protocol.tls import CertificateError, Identity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
@@ -47,7 +48,8 @@ def refused(agent: AgentClient, begin: wire.Begin) -> CwError:
     """Why a node takes no part in an operation."""
     links = NodeLinks({"n1": agent}, {"n1": begin}, LocalBroker(ChunkIndex(())))
     arrived = links.inbox.get(timeout=30)
-    assert isinstance(arrived.what, Ended)
+    links.close()
+    assert isinstance(arrived.what, Answer | Ended)
     assert arrived.what.error is not None
     return arrived.what.error
 
@@ -174,3 +176,17 @@ def test_an_operation_of_a_newer_coordinator_is_refused(make_lab: MakeLab) -> No
     assert isinstance(error, RemoteError)
     assert (error.code, error.exit_code) == ("newer-protocol", 3)
     assert "install the same version" in error.fix
+
+
+def test_a_refusal_arrives_while_the_coordinator_is_writing(make_lab: MakeLab) -> None:
+    begin = wire.Begin(epoch=1, operation="op", job="j", protocol=service.PROTOCOL + 1)
+    with Cluster.load(make_lab(nodes=1, nics=1).cluster_file).connect(["n1"]) as clients:
+        for _ in range(10):
+            links = NodeLinks(clients, {"n1": begin}, LocalBroker(ChunkIndex(())))
+            for _ in range(100):
+                links.tell(Phase.ABORT)
+            first = links.inbox.get(timeout=30).what
+            links.close()
+            assert isinstance(first, Answer | Ended) and first.error is not None
+            assert first.error.code == "newer-protocol"
+            assert links.inbox.get(timeout=30).what == Ended(None)

@@ -51,9 +51,9 @@ def test_a_full_disk_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(old_addresses, "jobs_with_tables", list)
     call: Any = Call()
     begin = wire.Begin(epoch=1, operation="op", job="job", take=wire.BeginTake())
-    assert not list(Agent("n1", Settings(state_dir=tmp_path)).operate(iter([wire.ToNode(begin=begin)]), call))
-    assert call.code is grpc.StatusCode.FAILED_PRECONDITION, "which means that we are told why"
-    error = from_text(call.details, "n1")
+    (answer,) = Agent("n1", Settings(state_dir=tmp_path)).operate(iter([wire.ToNode(begin=begin)]), call)
+    assert not answer.vote.yes
+    error = from_text(answer.vote.json, "n1")
     assert isinstance(error, RemoteError)
     assert "No space left" in error.message
     assert state.read_json(tmp_path / "epochs.json") is None
