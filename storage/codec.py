@@ -183,7 +183,8 @@ class Decompressor:
         self._context = LIBRARY.ZSTD_createDCtx()
         if not self._context:
             raise MemoryError
-        weakref.finalize(self, LIBRARY.ZSTD_freeDCtx, self._context)
+        # Not at exit, when a daemon thread may still be decoding.
+        weakref.finalize(self, LIBRARY.ZSTD_freeDCtx, self._context).atexit = False
         self._room = np.empty(0, np.uint8)
 
     def decompress(self, frames: Frames, chunks: memoryview) -> dict[int, str]:

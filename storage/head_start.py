@@ -18,6 +18,7 @@ from cw_snapshot.storage.plan import ChunkTable, Read, ReadLimits, plan_reads
 from cw_snapshot.storage.repository import Repository
 
 _HUGE_PAGE = 2 << 20
+_LAST_READ_SECONDS = 1.0
 
 
 class HeadStart:
@@ -85,8 +86,9 @@ class HeadStart:
         self._thread.join()
 
     def cancel(self) -> None:
-        """Stop and free the memory, without waiting for a store that may hang. Idempotent."""
+        """Stop and free the memory. Waits only briefly, because the store may hang. Idempotent."""
         self._monitor.fail(StoppedError(what="the head start is over"))
+        self._thread.join(_LAST_READ_SECONDS)  # the process may exit next
         self._decoded = {}
 
     def take(self, table: ChunkTable) -> dict[Read, list[Chunks]]:
