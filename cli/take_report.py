@@ -160,10 +160,17 @@ def _print_nodes_plan(plan: TakePlan) -> None:
 def gpu_lines(times: Mapping[str, float]) -> Iterator[str]:
     """Break down a pause in which GPU memory moved to the host and back."""
     if "held" in times:
-        marks = [0.0, *(times[name] for name in ("locked", "held", "shadowed", "went"))]
-        parts = ("to lock the GPUs", "for their memory to the host", "frozen", "for it to go back")
-        lasted = [end - begin for begin, end in pairwise(marks)]
-        yield ", ".join(f"{seconds_text(s)} {part}" for s, part in zip(lasted, parts, strict=True))
+        parts = {
+            "cut": "to reach the cut",
+            "down": "to take NCCL down",
+            "locked": "to lock the GPUs",
+            "held": "for their memory to the host",
+            "shadowed": "frozen",
+            "released": "for it to go back",
+            "went": "to bring NCCL up" if "released" in times else "for it to go back",
+        }
+        marks = [(0.0, ""), *((times[name], part) for name, part in parts.items() if name in times)]
+        yield ", ".join(f"{seconds_text(end - begin)} {part}" for (begin, _), (end, part) in pairwise(marks))
 
 
 def print_report(report: TakeReport) -> None:

@@ -161,6 +161,8 @@ class Settings:
     """File that names the nodes and our certificate."""
     max_pause: timedelta = timedelta(seconds=5)
     """A take aborts if its predicted or actual pause is longer; the job continues."""
+    nccl_timeout: timedelta = timedelta(seconds=60)
+    """For one try of a cut, for destroying NCCL's communicators, and for recreating them."""
     threads: int = field(default_factory=lambda: os.cpu_count() or 1)
     """Threads that read, compress and store pages."""
     limit_memory: int | None = None
@@ -229,6 +231,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "key_file": _optional_path,
     "cluster": _absolute,
     "max_pause": parse_duration,
+    "nccl_timeout": parse_duration,
     "threads": partial(_parse_number, _MOST_THREADS),
     "limit_memory": parse_size,
     "compression": _parse_compression,

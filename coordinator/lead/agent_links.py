@@ -13,7 +13,7 @@ import grpc
 
 from cw_snapshot.coordinator.lead.cluster import AgentClient
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.links import Arrived, BytesDone, Ended, Facts, Links
+from cw_snapshot.coordinator.protocol.links import Arrived, Asked, BytesDone, Ended, Facts, Links
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.protocol.wire.broker import answer
@@ -49,6 +49,9 @@ class NodeLinks(Links):
 
         briefs, self._briefs = self._briefs, {}
         self._send(command(""), {member: command(json.dumps(facts)) for member, facts in briefs.items()})
+
+    def reply(self, replies: Mapping[str, Facts]) -> None:
+        self._send(wire.ToNode(), {m: wire.ToNode(reply=json.dumps(facts)) for m, facts in replies.items()})
 
     def finish(self, *, durable: bool) -> None:
         """End the operation normally on every node."""
@@ -88,6 +91,8 @@ class NodeLinks(Links):
                 elif kind == "progress":
                     done = BytesDone(message.progress.done_bytes, message.progress.total_bytes)
                     self.inbox.put(Arrived(member, done))
+                elif kind == "question":
+                    self.inbox.put(Arrived(member, Asked(json.loads(message.question))))
                 elif kind == "claim":
                     claims = answer(self._broker, message.claim)
                     self._outboxes[member].put_nowait(wire.ToNode(claims=claims))

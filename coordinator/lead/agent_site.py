@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.lead.cluster_findings import without_inner_connecti
 from cw_snapshot.coordinator.lead.cluster_jobs import StillRuns, refuse_if_running
 from cw_snapshot.coordinator.lead.conduct import Conducted
 from cw_snapshot.coordinator.lead.move_verdict import located
-from cw_snapshot.coordinator.lead.placement import OldTree, choose_nodes, member_names, place
+from cw_snapshot.coordinator.lead.placement import OldTree, PlacementError, choose_nodes, member_names, place
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.lead.site import Landing, Site
@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.protocol.orders import Order
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.orders import to_wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
+from cw_snapshot.coordinator.protocol.wire.service import NCCL_PROTOCOL
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs import JobNotFoundError, now_text
 from cw_snapshot.coordinator.records.operation_records import last_durable
@@ -171,6 +172,9 @@ class AgentSite(Site):
     def watch(self, request: TakeRequest) -> Callable[[], bool]:
         return StillRuns(self.store.cluster, self.job(request.job), self.cluster)
 
+    def knows_nccl(self, job: str) -> bool:
+        return all(facts.protocol >= NCCL_PROTOCOL for facts in self.connect(job, self.nodes).values())
+
     def expected_durable(self, request: TakeRequest) -> float | None:
         return last_durable(self.settings.state_dir, request.job)
 
@@ -258,6 +262,9 @@ class AgentSite(Site):
     def _place(self, commit: Commit, repository: Repository) -> Landing:
         nodes = choose_nodes(len(commit.nodes), self.nodes)
         self.connect(commit.job, nodes)
+        times = commit.summary.get("take", {}).get("node_times", {})
+        if any("down" in one for one in times.values()) and not self.knows_nccl(commit.job):
+            raise PlacementError(nodes=", ".join(self.nodes), evidence=["an agent is too old for NCCL jobs"])
         known = commit.summary.get("interfaces", {})
         taken = [(m.node, open_tree(repository, m.ref).metadata) for m in commit.nodes]
         old = [OldTree(node, known.get(node, {}), tree["sockets"]) for node, tree in taken]

@@ -12,12 +12,14 @@ from itertools import pairwise
 from typing import Any
 
 from cw_snapshot.coordinator.protocol.barrier import ENDINGS, Barrier, Outcome, Phase
-from cw_snapshot.coordinator.protocol.links import Answer, Arrived, BytesDone, Ended, Facts, Links
+from cw_snapshot.coordinator.protocol.links import Answer, Arrived, Asked, BytesDone, Ended, Facts, Links
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals
 from cw_snapshot.errors import CwError
 
 OnProgress = Callable[[str, int, int], None]
 """Node, bytes done, total bytes."""
+Chair = Callable[[Mapping[str, Facts], float], Mapping[str, Facts]]
+"""Turns the questions of all members, and the time, into their replies."""
 
 
 @dataclass(slots=True)
@@ -56,7 +58,10 @@ class Conductor:
         links: Links,
         limits: Mapping[Phase, timedelta],
         progress: OnProgress,
+        chair: Chair | None = None,
     ) -> None:
+        self._chair = chair
+        self._round: dict[str, Facts] = {}
         self._barrier = barrier
         self._links = links
         self._limits = limits
@@ -148,6 +153,12 @@ class Conductor:
         node, what = arrived.node, arrived.what
         if isinstance(what, BytesDone):
             self._progress(node, what.done, what.total)
+            return None
+        if isinstance(what, Asked):
+            self._round[node] = what.facts
+            if self._chair is not None and len(self._round) == len(self._barrier.nodes):
+                asked, self._round = self._round, {}
+                self._links.reply(self._chair(asked, time.monotonic()))
             return None
         if isinstance(what, Ended):
             self._open.discard(node)

@@ -140,6 +140,10 @@ class Site(ABC):
     def expected_durable(self, request: TakeRequest) -> float | None:
         """Seconds until a snapshot would be durable, if known. Leaves signal handlers alone."""
 
+    def knows_nccl(self, job: str) -> bool:
+        """Whether all nodes can take communicators down. If not, they refuse jobs that have any."""
+        return True
+
     @property
     def tree_report(self) -> TreeReport | None:
         """After :meth:`link`: the full account of the take, if its work runs in this process."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 
 from cw_snapshot.coordinator.lead.conduct import Conducted, Conductor
 from cw_snapshot.coordinator.lead.placement import member_names
@@ -13,6 +14,7 @@ from cw_snapshot.coordinator.lead.wrong_clocks import notes_of_take
 from cw_snapshot.coordinator.node.take_errors import NotEndedError, TakeAbortedError, obstacles
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
+from cw_snapshot.coordinator.protocol.cut import Cut
 from cw_snapshot.coordinator.records.jobs import check_identity
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals
 from cw_snapshot.storage.broker import LocalBroker
@@ -60,10 +62,13 @@ def _conductor(
 ) -> Conductor:
     """Without a repository, the conductor runs a plan."""
     orders = [request.order(tree, plan_only=repository is None) for tree in range(len(site.nodes))]
+    if request.gpu and site.knows_nccl(request.job):
+        orders = [replace(order, nccl=site.settings.nccl_timeout) for order in orders]
+    cut = Cut(*deadlines.cut_tries(site.settings.nccl_timeout))
     links = site.link(site.nodes, orders, repository, LocalBroker(index), gpu=request.gpu)
     barrier = Barrier(links.epoch, member_names(site.nodes), orders[0].phases)
     pause = deadlines.pause(site.settings.max_pause, stop=request.stop)
-    return Conductor(barrier, links, deadlines.take_phases(pause, gpu=request.gpu), site.bytes_done)
+    return Conductor(barrier, links, deadlines.take_phases(pause, gpu=request.gpu), site.bytes_done, cut)
 
 
 def _take(request: TakeRequest, site: Site, repository: Repository, report: TakeReport) -> None:
@@ -104,7 +109,7 @@ def _collect(request: TakeRequest, site: Site, done: Conducted, report: TakeRepo
     for member in member_names(site.nodes):
         opened, stored = done.merged(member, Phase.OPEN), done.merged(member, Phase.PAGES)
         facts[member] = {**opened, **stored, "findings": opened["findings"] + stored.get("findings", [])}
-        resumed = done.merged(member, Phase.GO, Phase.RELEASE)
+        resumed = done.merged(member, Phase.GO, Phase.RELEASE, Phase.UP)
         report.node_times[member] = resumed["times"]
         if report.local is None:  # else they are among its findings
             report.notes += [f"{member}: {note}" for note in resumed.get("notes", [])]

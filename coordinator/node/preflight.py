@@ -5,7 +5,7 @@ from __future__ import annotations
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, refusals, together
 
-_NEVER_FORCED = {"own-tree", "not-a-job", "container", "namespace-init", "no-such-address"}
+_NEVER_FORCED = {"own-tree", "not-a-job", "container", "namespace-init", "no-such-address", "nccl-feature"}
 """Refusals of preflight: such a take would stop this command itself or the machine, run a container's
 programs as root, or make a snapshot that can't be restored."""
 

@@ -32,10 +32,12 @@ from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.rules import Act
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.gpu_restore import restorer
-from cw_snapshot.snapshot.kernel import cgroups
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.memory.family_staging import is_worth_staging
 from cw_snapshot.snapshot.network import old_addresses
 from cw_snapshot.snapshot.network.addresses import AddressMap
+from cw_snapshot.snapshot.network.nccl_control import NcclRanks, described
 from cw_snapshot.snapshot.privileges import uids_of
 from cw_snapshot.snapshot.restore import NodeRestore
 from cw_snapshot.storage.head_start import HeadStart
@@ -49,6 +51,15 @@ class RestoredTreeEndedError(CwError):
     """The restored tree ended as soon as it ran.
 
     Fix: see its log.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+class NcclNotRestoredError(CwError):
+    """The restored ranks could not recreate their NCCL communicators, and were removed.
+
+    Fix: see the job's log, and check the network between these nodes. The snapshot is unchanged.
     """
 
     exit_code = ExitCode.ABORTED
@@ -225,6 +236,8 @@ class RestoreWork(Work):
         node, record = self._node, self._saved
         assert node is not None and record is not None, "GO comes first"
         node.release()
+        if "gpu" in self._restoring[1].metadata:
+            self._nccl_up(record)
         # A whole job may end at once; a part of one must not.
         if self._order.addresses is not None and self._store.find(record.id).state is not JobState.RUNNING:
             raise RestoredTreeEndedError(evidence=[f"pid {record.init}", f"log {record.log}"])
@@ -236,6 +249,14 @@ class RestoreWork(Work):
         if not (self._record.get("log") or node.uses_log):
             node.notes.append("the job's output goes where it went before, not to its log")
         return {"notes": node.notes, "log": record.log, "init": record.init}
+
+    def _nccl_up(self, record: JobRecord) -> None:
+        with suppress(procfs.ProcessGoneError, trees.TreeGoneError):  # it may end at once
+            ranks = NcclRanks(member.pid for member in trees.find(record.root_pid).living)
+            if new := self._order.addresses:
+                ranks.readdress(new.own, new.peers, new.endpoints)
+            if left := ranks.up(deadlines.GPU):  # they keep the time limit of their take
+                raise NcclNotRestoredError(evidence=described(left))
 
     def finish(self, *, durable: bool) -> None:
         """After the last phase there is nothing more to do."""

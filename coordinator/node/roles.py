@@ -14,6 +14,10 @@ def work_for(order: Order, place: Workplace) -> Work:
         from cw_snapshot.coordinator.node.restore import RestoreWork
 
         return RestoreWork(order, place)
+    if order.nccl:
+        from cw_snapshot.coordinator.node.nccl_take import NcclTakeWork
+
+        return NcclTakeWork(order, place)
     from cw_snapshot.coordinator.node.gpu_take import GpuTakeWork
     from cw_snapshot.coordinator.node.take import TakeWork
 

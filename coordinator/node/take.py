@@ -32,6 +32,7 @@ from cw_snapshot.snapshot.cost import job_facts
 from cw_snapshot.snapshot.cost.predict import Prediction
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.criu.session import CriuDiedError
+from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.preflight import restorability
@@ -103,7 +104,7 @@ class TakeWork(Work):
             guard_log=self._place.guard_log,
             fault=order.fault,
         )
-        findings = node.preflight(facts)
+        findings = self._judge(node.preflight(facts))
         spent = 0.0 if order.plan_only else begun - self._place.begun
         predicted = expectation.of(replace(facts, gpu_bytes=node.gpu_bytes), spent)
         report.findings, report.predicted = findings + about_room(self._settings, predicted), predicted
@@ -112,6 +113,10 @@ class TakeWork(Work):
         if not order.plan_only and (bad := refusals_that_stand(report.findings, force=order.force)):
             raise PreflightRefusedError(bad)
         return node, predicted
+
+    def _judge(self, findings: list[Finding]) -> list[Finding]:
+        """The findings that count for this kind of take."""
+        return findings
 
     def _plan(self) -> Facts:
         expectation = Expectation(self._order.job, self._settings)

@@ -35,6 +35,8 @@ class Workplace:
     stage: Callable[[str], None] = lambda _: None
     """Shows the user which stage is starting. Never called in the pause."""
     begun: float = field(default_factory=time.monotonic)
+    confer: Callable[[Facts], Facts] | None = None
+    """One round with all other members; raises if no reply will come. None if there is no agent."""
 
     @property
     def guard_log(self) -> Path:
@@ -53,6 +55,8 @@ class Work(ABC):
     """CLOCK_MONOTONIC since which the tree waits for the others; None while it does not."""
     pause_limit = 0.0
     """Seconds after that at which a worker undoes the work by itself."""
+    aborted = False
+    """The coordinator has said ABORT, so this member has heard every phase that any other has."""
 
     @abstractmethod
     def do(self, phase: Phase) -> Facts:

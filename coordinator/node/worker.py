@@ -55,7 +55,7 @@ from cw_snapshot.storage.repository import Repository
 _UNREACHABLE = "the coordinator can't be reached any more"
 _WORKS = tuple(
     f"cw_snapshot.coordinator.node.{name}"
-    for name in ("restore", "gpu_take", "move_source", "move_destination")
+    for name in ("restore", "nccl_take", "move_source", "move_destination")
 )
 """What `work_for` imports on demand, and the spawner ahead."""
 
@@ -70,6 +70,7 @@ class Worker:
         self._frames = frames
         self._member = member
         self._inbox: queue.Queue[Incoming] = queue.Queue()
+        self._replies: queue.Queue[str] = queue.Queue()
         self._error: BaseException | None = None
         self._no_more = ""
         """The reason to cut a long phase short: the next phase will not come."""
@@ -95,6 +96,14 @@ class Worker:
         except OSError:
             return  # the reader of this socket learns it too
 
+    def confer(self, question: dict[str, Any]) -> dict[str, Any]:
+        """:raises NodeGaveUpError: the phase was abandoned."""
+        self.send(wire.FromNode(question=json.dumps(question)))
+        if not (text := self._replies.get()):
+            raise NodeGaveUpError(why=self._no_more)
+        reply: dict[str, Any] = json.loads(text)
+        return reply
+
     def listen(self, work: Work) -> None:
         """Dispatch incoming messages. Runs in its own thread, because claims are answered during a phase."""
         while (message := self._frames.receive(wire.ToNode())) is not None:
@@ -112,6 +121,8 @@ class Worker:
                     elif message.command.json:
                         work.hear(json.loads(message.command.json))
                 self._inbox.put(Command(message.command.epoch, phase))
+            elif kind == "reply":
+                self._replies.put(message.reply)
             elif kind == "finish":
                 self._inbox.put(message.finish)
         self._give_up(work, _UNREACHABLE)
@@ -120,6 +131,7 @@ class Worker:
     def _give_up(self, work: Work, why: str) -> None:
         self._no_more = self._no_more or why
         self.broker.gone()
+        self._replies.put("")
         work.interrupt(why)
 
     def run(self, work: Work) -> None:
@@ -133,6 +145,7 @@ class Worker:
                 self._react(work, self._member.alone(why))
                 continue
             if isinstance(message, Command):
+                work.aborted |= message == Command(self._member.epoch, Phase.ABORT)
                 self._react(work, self._member.command(message))
             elif message is None:
                 if not self._member.over:
@@ -213,6 +226,7 @@ def work_of(begin: wire.Begin, worker: Worker, settings: Settings, op: Operation
         worker.progress,
         op,
         name=f"{op.id}.{worker.node}.{begin.tree}",  # nodes of a lab share /dev/shm
+        confer=worker.confer,
     )
     return work_for(from_wire(begin), place)
 

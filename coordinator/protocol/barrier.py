@@ -10,7 +10,8 @@ may be lost, late, duplicated or reordered, and every party may die.
 
 A take of a job that may use GPUs begins with PLAN LOCK HOLD: no GPU is released before all are locked, and
 nothing is stopped before the memory of all is in host memory. After GO comes RELEASE: no rank resumes before
-the memory of all is back. In a restore COMPLETE does that.
+the memory of all is back. In a restore COMPLETE does that. For NCCL, CUT and DOWN come before LOCK, and UP
+after RELEASE: no communicator is destroyed before all ranks know how to make it again.
 
 The next phase is sent when every node has said yes to the last one. Any "no", a node that is lost, or a
 deadline ends the operation: every node gets ABORT.
@@ -55,6 +56,9 @@ class Phase(StrEnum):
     LOCK = "lock"
     HOLD = "hold"
     RELEASE = "release"
+    CUT = "cut"
+    DOWN = "down"
+    UP = "up"
     AHEAD = "ahead"
     REBUILD = "rebuild"
     YIELD = "yield"
@@ -68,6 +72,7 @@ class Phase(StrEnum):
 
 TAKE = (Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.SHADOW, Phase.GO, Phase.PAGES)
 GPU_TAKE = (Phase.PLAN, Phase.LOCK, Phase.HOLD, *TAKE[:-1], Phase.RELEASE, Phase.PAGES)
+NCCL_TAKE = (Phase.PLAN, Phase.CUT, Phase.DOWN, *GPU_TAKE[1:-1], Phase.UP, Phase.PAGES)
 RESTORE = (Phase.PLAN, Phase.FETCH, Phase.SKELETON, Phase.PAGES, Phase.GO, Phase.COMPLETE)
 MOVE_PLAN = (Phase.PLAN, Phase.AHEAD)
 MOVE = (

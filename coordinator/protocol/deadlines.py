@@ -30,6 +30,13 @@ GPU = 1800 * _SECOND
 (snapshot/phases.py); this one is for what hangs."""
 HOLD = 300 * _SECOND
 """A rebuilt tree waits for the others, before its pages and after them; then its node ends it."""
+NCCL_LEASE = 10 * _SECOND
+"""Ranks that hear nothing for this long resume by themselves."""
+NCCL_WATCHDOG = 0.2 * _SECOND
+"""Between DOWN and LOCK. torch's watchdog polls every 100 ms, and checks a call's age before it sees that the
+call is complete (ProcessGroupNCCL.cpp)."""
+THAWED = 0.3 * _SECOND
+"""Between two tries of a cut."""
 DIAL = 10 * _SECOND
 """For a destination to reach its source."""
 VERDICT_TRY = 0.2 * _SECOND
@@ -90,6 +97,9 @@ def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timed
     its tree has been paused for `max_pause`; nobody waits for longer than that for it."""
     return {
         Phase.PLAN: PLAN,
+        Phase.CUT: GPU,
+        Phase.DOWN: GPU,
+        Phase.UP: GPU,
         Phase.LOCK: GPU,
         Phase.HOLD: GPU,
         Phase.OPEN: 2 * OPEN,
@@ -121,7 +131,7 @@ def restore_phases(*, gpu: bool = False) -> dict[Phase, timedelta]:
         Phase.SKELETON: HOLD,
         Phase.PAGES: PAGES,
         Phase.GO: 2 * GO + NETWORK + (GPU if gpu else timedelta()),
-        Phase.COMPLETE: GO + NETWORK + (UNLOCK if gpu else timedelta()),
+        Phase.COMPLETE: GO + NETWORK + (UNLOCK + GPU if gpu else timedelta()),
     }
 
 
@@ -131,3 +141,19 @@ def move_phases(max_pause: timedelta) -> dict[Phase, timedelta]:
     paused = (Phase.STOP, Phase.SKELETON, Phase.REBUILD, Phase.YIELD, Phase.WENT, Phase.SWITCH, Phase.GO)
     running = {Phase.PLAN: PLAN, Phase.AHEAD: PAGES, Phase.OPEN: PLAN, Phase.COMPLETE: DISCARD}
     return running | dict.fromkeys(paused, max_pause + NETWORK)
+
+
+def cut_tries(nccl_timeout: timedelta) -> tuple[timedelta, timedelta]:
+    """How long ranks may stand still in the first try of a cut, and how long any try may last."""
+    return nccl_timeout / 30, nccl_timeout
+
+
+def nccl_up(nccl_timeout: timedelta, gpu_bytes: int) -> timedelta:
+    """How long a rank waits for its peers in UP. After an abort, they may still be copying GPU memory to
+    the host and back, at 1 GB/s."""
+    return nccl_timeout + 2 * _SECOND * gpu_bytes / 1e9
+
+
+def nccl_resumed(up: timedelta) -> timedelta:
+    """How long until ranks run or have given up. They may have to finish DOWN first."""
+    return 2 * up + GO

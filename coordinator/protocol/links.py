@@ -1,13 +1,15 @@
 """How the conductor reaches the members of an operation, and what comes back.
 
 There are two kinds of links: a direct call in the same process, and streams to agents. Both also carry a
-member's questions within a phase: its claims of chunks go to the lead's broker.
+member's questions within a phase: its claims of chunks go to the lead's broker. Streams also carry rounds in
+which all members confer; a lone member needs nobody for that.
 """
 
 from __future__ import annotations
 
 import queue
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -36,6 +38,13 @@ class BytesDone:
 
 
 @dataclass(frozen=True, slots=True)
+class Asked:
+    """A member's part of a round; it waits for its reply."""
+
+    facts: Facts
+
+
+@dataclass(frozen=True, slots=True)
 class Ended:
     """A member will send no more."""
 
@@ -48,7 +57,7 @@ class Arrived:
     """A message from a member."""
 
     node: str
-    what: Answer | BytesDone | Ended
+    what: Answer | Asked | BytesDone | Ended
 
 
 class Links(ABC):
@@ -70,3 +79,7 @@ class Links(ABC):
     @abstractmethod
     def close(self) -> None:
         """Stop sending. A member that has not finished undoes its part; each then sends :class:`Ended`."""
+
+    def reply(self, replies: Mapping[str, Facts]) -> None:
+        """End a round, if these links carry any."""
+        raise NotImplementedError

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import timedelta
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,6 +16,7 @@ from cw_snapshot.coordinator.protocol.barrier import (
     GPU_TAKE,
     MOVE,
     MOVE_PLAN,
+    NCCL_TAKE,
     PLAN_ONLY,
     RESTORE,
     TAKE,
@@ -43,10 +45,14 @@ class TakeOrder:
     collapse: bool = False
     """The wire carries neither this nor `fault`."""
     fault: Fault | None = None
+    nccl: timedelta | None = None
+    """With `gpu`: take NCCL's communicators down, within this time. None for agents that can't."""
 
     @property
     def phases(self) -> tuple[Phase, ...]:
-        return PLAN_ONLY if self.plan_only else GPU_TAKE if self.gpu else TAKE
+        if self.plan_only:
+            return PLAN_ONLY
+        return NCCL_TAKE if self.nccl else GPU_TAKE if self.gpu else TAKE
 
 
 @dataclass(frozen=True, slots=True)

@@ -85,7 +85,9 @@ def _gpu_pace(result: Mapping[str, Any]) -> float | None:
     parts, nbytes = result.get("pause_parts_seconds", {}), (result["predicted"] or {}).get("gpu_bytes")
     if not nbytes or not {"held", "went"} <= parts.keys():
         return None
-    return float((parts["held"] - parts["locked"] + parts["went"] - parts["shadowed"]) / nbytes)
+    return float(
+        (parts["held"] - parts["locked"] + parts.get("released", parts["went"]) - parts["shadowed"]) / nbytes
+    )
 
 
 def rates(takes: Sequence[PastTake], job: str, repository: str | None, cores: int) -> Rates:

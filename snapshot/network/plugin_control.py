@@ -1,4 +1,4 @@
-"""Talking to the net plugin in a process (docs/internals/net-plugin.md).
+"""Talking to the net plugin in a process (docs/internals/net-plugin.md), or with `kind` "nccl" to libcwnccl.
 
 Its control socket has a name in the network namespace of the process, and is found through the process's
 descriptors: the name outlives a snapshot, pids and namespaces don't. Any user can bind such a name, and a job
@@ -23,8 +23,8 @@ from typing import Any
 
 from cw_snapshot.errors import CwError
 
-_ROW = re.compile(rb"^(?:\S+ +){6}(\d+) (@cwsnap-net-\d{1,20})$", re.MULTILINE)
-"""Inode and name in /proc/net/unix (proc_net(5)), where other sockets' names may hold any bytes."""
+_ROW = re.compile(rb"^(?:\S+ +){6}(\d+) (@cwsnap-([a-z]+)-\d{1,20})$", re.MULTILINE)
+"""Inode, name and kind in /proc/net/unix (proc_net(5)), where other sockets' names may hold any bytes."""
 _LARGEST = 4 << 20
 """Size limit of an answer in bytes: about 30,000 lanes."""
 _DEEPEST = 8
@@ -46,17 +46,17 @@ class PluginRefusedError(CwError):
     """
 
 
-def control_socket(pid: int) -> str | None:
+def control_socket(pid: int, kind: str = "net") -> str | None:
     """The name of a process's control socket; None if it does not use the plugin, or is gone."""
-    found = _find(pid)
+    found = _find(pid, kind)
     return found[1] if found else None
 
 
-def _find(pid: int) -> tuple[str, str] | None:
+def _find(pid: int, kind: str) -> tuple[str, str] | None:
     """Inode and name of a process's control socket."""
     with suppress(OSError):
         rows = _ROW.findall(Path(f"/proc/{pid}/net/unix").read_bytes())
-        if names := {inode.decode(): name.decode() for inode, name in rows}:
+        if names := {inode.decode(): name.decode() for inode, name, its in rows if its.decode() == kind}:
             return next(((inode, names[inode]) for inode in _sockets(pid) if inode in names), None)
     return None
 
@@ -71,14 +71,16 @@ def _sockets(pid: int) -> Iterator[str]:
                 yield target[8:-1]
 
 
-def ask(pid: int, line: str, patience: timedelta = timedelta(seconds=5)) -> dict[str, Any] | None:
+def ask(
+    pid: int, line: str, patience: timedelta = timedelta(seconds=5), *, kind: str = "net"
+) -> dict[str, Any] | None:
     """Send one command to the plugin of a process; None when it has none.
 
     :param patience: time limit for the whole answer.
     :raises PluginSilentError: there was no answer in time, or none that the plugin would give.
     :raises PluginRefusedError: the plugin refused and gave a reason.
     """
-    found = _find(pid)
+    found = _find(pid, kind)
     if found is None:
         return None
     # Use a separate thread, because it stays in the other namespace.

@@ -115,8 +115,8 @@ def _about_process(one: ProcessFacts, copied: int) -> Iterator[Finding]:
             "nccl",
             "the job has an NCCL communicator, which no driver can checkpoint",
             f"{who} {evidence[0]}",
-            "use the gloo backend, or take while no process group exists; docs/internals/nccl.md has what is "
-            "planned",
+            "start the job with `cw-snapshot run --gpu`, whose library takes communicators down. That needs "
+            "NCCL as a shared library, and agents of this version",
         )
     environment = _environment(one.member.pid)
     if any(name.startswith("pt_nccl") for name in names):

@@ -176,26 +176,30 @@ class SettleFacts(_message.Message):
     def __init__(self, verdict: _Optional[str] = ..., parked: bool = ...) -> None: ...
 
 class ToNode(_message.Message):
-    __slots__ = ("begin", "command", "claims", "finish")
+    __slots__ = ("begin", "command", "claims", "finish", "reply")
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     COMMAND_FIELD_NUMBER: _ClassVar[int]
     CLAIMS_FIELD_NUMBER: _ClassVar[int]
     FINISH_FIELD_NUMBER: _ClassVar[int]
+    REPLY_FIELD_NUMBER: _ClassVar[int]
     begin: Begin
     command: Command
     claims: Claims
     finish: Finish
-    def __init__(self, begin: _Optional[_Union[Begin, _Mapping]] = ..., command: _Optional[_Union[Command, _Mapping]] = ..., claims: _Optional[_Union[Claims, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ...) -> None: ...
+    reply: str
+    def __init__(self, begin: _Optional[_Union[Begin, _Mapping]] = ..., command: _Optional[_Union[Command, _Mapping]] = ..., claims: _Optional[_Union[Claims, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., reply: _Optional[str] = ...) -> None: ...
 
 class FromNode(_message.Message):
-    __slots__ = ("vote", "claim", "progress")
+    __slots__ = ("vote", "claim", "progress", "question")
     VOTE_FIELD_NUMBER: _ClassVar[int]
     CLAIM_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    QUESTION_FIELD_NUMBER: _ClassVar[int]
     vote: Vote
     claim: Claim
     progress: Progress
-    def __init__(self, vote: _Optional[_Union[Vote, _Mapping]] = ..., claim: _Optional[_Union[Claim, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ...) -> None: ...
+    question: str
+    def __init__(self, vote: _Optional[_Union[Vote, _Mapping]] = ..., claim: _Optional[_Union[Claim, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., question: _Optional[str] = ...) -> None: ...
 
 class Begin(_message.Message):
     __slots__ = ("epoch", "operation", "job", "repository", "pause_limit_seconds", "take", "restore", "move", "tree", "protocol", "repository_key")
@@ -224,20 +228,22 @@ class Begin(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., operation: _Optional[str] = ..., job: _Optional[str] = ..., repository: _Optional[str] = ..., pause_limit_seconds: _Optional[float] = ..., take: _Optional[_Union[BeginTake, _Mapping]] = ..., restore: _Optional[_Union[BeginRestore, _Mapping]] = ..., move: _Optional[_Union[BeginMove, _Mapping]] = ..., tree: _Optional[int] = ..., protocol: _Optional[int] = ..., repository_key: _Optional[bytes] = ...) -> None: ...
 
 class BeginTake(_message.Message):
-    __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only")
+    __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only", "nccl_seconds")
     ROOT_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
     COMPRESSION_FIELD_NUMBER: _ClassVar[int]
     GPU_FIELD_NUMBER: _ClassVar[int]
     PLAN_ONLY_FIELD_NUMBER: _ClassVar[int]
+    NCCL_SECONDS_FIELD_NUMBER: _ClassVar[int]
     root: int
     stop: bool
     force: bool
     compression: str
     gpu: bool
     plan_only: bool
-    def __init__(self, root: _Optional[int] = ..., stop: bool = ..., force: bool = ..., compression: _Optional[str] = ..., gpu: bool = ..., plan_only: bool = ...) -> None: ...
+    nccl_seconds: float
+    def __init__(self, root: _Optional[int] = ..., stop: bool = ..., force: bool = ..., compression: _Optional[str] = ..., gpu: bool = ..., plan_only: bool = ..., nccl_seconds: _Optional[float] = ...) -> None: ...
 
 class BeginRestore(_message.Message):
     __slots__ = ("manifest", "manifest_size", "snapshot", "incarnation", "record", "own_addresses", "peer_addresses", "endpoints", "files", "redirect_to", "plan_only", "former_addresses", "trust")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.coordinator.protocol import deadlines
@@ -38,6 +39,8 @@ def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
     if isinstance(order, TakeOrder):
         if order.plan_only:
             begin.protocol = service.PLAN_PROTOCOL
+        if order.nccl:
+            begin.protocol = service.NCCL_PROTOCOL
         begin.pause_limit_seconds = deadlines.pause(settings.max_pause, stop=order.stop).total_seconds()
         begin.take.CopyFrom(
             wire.BeginTake(
@@ -46,6 +49,7 @@ def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
                 force=order.force,
                 compression=settings.compression.value,
                 gpu=order.gpu,
+                nccl_seconds=order.nccl.total_seconds() if order.nccl else 0,
                 plan_only=order.plan_only,
             )
         )
@@ -104,7 +108,16 @@ def from_wire(begin: wire.Begin) -> Order:
     """The order in a first message."""
     if begin.WhichOneof("kind") == "take":
         take = begin.take
-        return TakeOrder(begin.job, begin.tree, take.root, take.stop, take.force, take.gpu, take.plan_only)
+        return TakeOrder(
+            begin.job,
+            begin.tree,
+            take.root,
+            take.stop,
+            take.force,
+            take.gpu,
+            take.plan_only,
+            nccl=timedelta(seconds=take.nccl_seconds) or None,
+        )
     if begin.WhichOneof("kind") == "move":
         move = begin.move
         return MoveOrder(

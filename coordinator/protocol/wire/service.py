@@ -43,7 +43,7 @@ _UNARY: dict[str, tuple[Any, Any]] = {
 
 PLAN_PROTOCOL = 4
 """The protocol version that a take's plan needs."""
-MOVE_PROTOCOL = 5
+MOVE_PROTOCOL = NCCL_PROTOCOL = 5
 
 
 def needed_protocol(*, gpu: bool) -> int:

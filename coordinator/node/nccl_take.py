@@ -1,0 +1,221 @@
+"""One node's part of the take of a job that may use NCCL (docs/internals/nccl.md)."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+
+from cw_snapshot.coordinator.node.gpu_take import GpuTakeWork
+from cw_snapshot.coordinator.node.preflight import refusals_that_stand
+from cw_snapshot.coordinator.node.work import Workplace
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.cut import Cut, Step
+from cw_snapshot.coordinator.protocol.links import Facts
+from cw_snapshot.coordinator.protocol.orders import TakeOrder
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import Finding, Severity, together
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.network.nccl_control import (
+    POLL_SECONDS,
+    NcclFailedError,
+    NcclRanks,
+    Status,
+    described,
+)
+from cw_snapshot.snapshot.preflight import nccl_findings
+
+
+class NoCutError(CwError):
+    """The ranks did not reach a common point in their NCCL calls. Nothing was destroyed; the job runs on.
+
+    Fix: take again when all ranks train. One that evaluates or saves alone holds up the others.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+class NcclRefusedError(CwError):
+    """Even without its NCCL communicators the job can't be taken. They were recreated; the job runs on.
+
+    Fix: see each finding. `take --force` tries anyway, and may lose the job.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class NcclLostError(CwError):
+    """The job's NCCL communicators could not be recreated, so its ranks here were killed.
+
+    Fix: `cw-snapshot stop {job}`, then `cw-snapshot restore latest:{job}`. If they only need longer, raise
+    the setting `nccl_timeout`.
+    """
+
+    exit_code = ExitCode.HARMED
+
+
+class NcclTakeWork(GpuTakeWork):
+    """Takes the communicators down before the GPU lock and brings them up afterwards, also after a failure.
+    If we die, the ranks' lease runs out and they come up by themselves."""
+
+    def __init__(self, order: TakeOrder, place: Workplace) -> None:
+        super().__init__(order, place)
+        assert order.nccl is not None
+        self._limit = self._up_limit = order.nccl
+        self._lease = min(deadlines.NCCL_LEASE, order.nccl)
+        self._ranks = NcclRanks(())
+        self._marks: dict[str, float] = {}
+        """CLOCK_MONOTONIC of the points reached."""
+        self._destroying = False
+        self._lost: NcclLostError | None = None
+        self._held = threading.Event()
+        self._renewing = threading.Thread(target=self._renew, name="lease", daemon=True)
+
+    def _work(self) -> dict[Phase, Callable[[], Facts]]:
+        return {**super()._work(), Phase.CUT: self._cut, Phase.DOWN: self._down, Phase.UP: self._up}
+
+    def _find_ranks(self) -> NcclRanks:
+        return NcclRanks(member.pid for member in trees.find(self._root).living)
+
+    def _judge(self, findings: list[Finding]) -> list[Finding]:
+        return nccl_findings.before(findings, self._find_ranks().tell("status"))
+
+    def _freeze(self) -> list[Status]:
+        self._ranks, self._marks = self._find_ranks(), {"frozen": time.monotonic()}
+        return self._ranks.tell(f"freeze {_ms(self._lease)}")
+
+    def _cut(self) -> Facts:
+        alone = Cut(*deadlines.cut_tries(self._limit))
+        confer = self._place.confer or (lambda report: alone({"": report}, time.monotonic())[""])
+        statuses = self._freeze()
+        self._renewing.start()
+        while True:
+            _expect(statuses, "frozen")
+            told = confer({"statuses": statuses})
+            match Step(told["step"]):
+                case Step.FAIL:
+                    raise NoCutError(evidence=told["why"])
+                case Step.RETRY:
+                    self._ranks.tell("thaw")
+                    time.sleep(deadlines.THAWED.total_seconds())
+                    statuses = self._freeze()
+                case Step.ARM:
+                    break
+                case step:
+                    self._ranks.tell(step, told["values"])
+                    time.sleep(POLL_SECONDS)
+                    statuses = self._ranks.tell("status")
+        self._up_limit = deadlines.nccl_up(self._limit, self._taking.gpu_bytes)
+        _expect(self._ranks.tell(f"arm {_ms(self._up_limit)}", told["values"]), "armed")
+        self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
+        self._marks["cut"] = self.stopped_since
+        return {}
+
+    def _renew(self) -> None:
+        while not self._held.wait(self._lease.total_seconds() / 5):
+            self._ranks.tell_each("renew")
+
+    def _stop_renewing(self) -> None:
+        self._held.set()
+        if self._renewing.is_alive():
+            self._renewing.join()
+
+    def _down(self) -> Facts:
+        self._destroying = True
+        statuses, deadline = self._ranks.tell("down"), time.monotonic() + self._limit.total_seconds()
+        while any(status["state"] == "going-down" for status in statuses) and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
+            statuses = self._ranks.tell("status")
+        _expect(statuses, "down")
+        if late := set(self._find_ranks().pids) - set(self._ranks.pids):
+            raise NcclFailedError(pid=min(late), why="it made its first communicator during the take")
+        if statuses:
+            self._prove_down()
+        self._marks["down"] = time.monotonic()
+        return {}
+
+    def _prove_down(self) -> None:
+        for _ in range(3):  # threads take a moment to exit
+            time.sleep(deadlines.NCCL_WATCHDOG.total_seconds())
+            found = nccl_findings.left(trees.find(self._root))
+            if not (bad := refusals_that_stand(found, force=self._order.force)):
+                return
+        raise NcclRefusedError(evidence=[str(finding) for finding in together(bad)])
+
+    def _lock(self) -> Facts:
+        _expect(self._ranks.tell("renew"), "down")
+        self._marks["locking"] = time.monotonic()
+        return super()._lock()
+
+    def _hold(self) -> Facts:
+        self._stop_renewing()  # a held rank's lease stands still, and criu can't dump a waiting caller
+        _expect(self._ranks.tell("renew"), "down")
+        return super()._hold()
+
+    def _up(self) -> Facts:
+        if not self._ranks.pids:
+            return {}
+        if not self._order.stop:
+            self._resume()
+        marks, report = self._marks, self.report
+        times = {name: at and at + marks["locking"] - marks["frozen"] for name, at in report.times.items()}
+        times |= {name: marks[name] - marks["frozen"] for name in ("cut", "down")}
+        if not self._order.stop:
+            self._pause_end = time.monotonic()
+            times |= {"released": times["went"], "went": self._pause_end - marks["frozen"]}
+            report.pause_seconds = round(times["went"], 6)
+        report.times = {name: round(at, 6) for name, at in times.items()}
+        return {"times": report.times, "notes": list(map(str, self._taking.notes))}
+
+    def _resume(self) -> None:
+        """A loss is raised at the end, because the snapshot may still become durable."""
+        others_may_be_down = self._place.confer is not None and "cut" in self._marks and not self.aborted
+        if not (self._destroying or others_may_be_down):
+            self._ranks.tell_each("thaw")
+        left = self._ranks.up(deadlines.nccl_resumed(self._up_limit))
+        self._ranks = NcclRanks(())
+        if any(status["state"] == "lost" for status in left):
+            self._lost = NcclLostError(job=self._order.job, evidence=described(left))
+        elif left:
+            what, fix = "ranks have not confirmed that NCCL works again", "check that the job makes steps"
+            self._taking.notes.append(
+                Finding("nccl-waits", Severity.WARNING, what, "; ".join(described(left)), fix)
+            )
+
+    def _conclude(self) -> None:
+        self._resume()
+        lost, self._lost = self._lost, None
+        if lost is not None:
+            with suppress(CwError):
+                if not self._job_ended():
+                    trees.kill(trees.find(self._root).members)
+            raise lost
+
+    def finish(self, *, durable: bool) -> None:
+        super().finish(durable=durable)
+        if not self.report.stopped_job:
+            self._conclude()
+
+    def undo(self, error: BaseException | None = None) -> None:
+        self._stop_renewing()
+        super().undo(error)  # if the GPUs don't come back, the lease waits for them
+        self._conclude()
+
+    def explain(self, error: BaseException) -> BaseException:
+        return error if isinstance(error, NcclLostError) else super().explain(error)
+
+
+def _ms(time_: timedelta) -> int:
+    return round(time_.total_seconds() * 1000)
+
+
+def _expect(statuses: list[Status], state: str) -> None:
+    for status in statuses:
+        if status["refusals"]:
+            raise NcclFailedError(pid=status["pid"], why=f"it uses {str(status['refusals'][0])[:100]}")
+        if status["state"] != state or status["why"]:
+            why = status["why"][:300] or f"it is {status['state'][:20]}, not {state}"
+            raise NcclFailedError(pid=status["pid"], why=why)

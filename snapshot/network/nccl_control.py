@@ -1,0 +1,132 @@
+"""Commanding libcwnccl.so in the processes of a tree (docs/internals/nccl-library.md)."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.network import plugin_control
+
+Status = dict[str, Any]
+
+_KIND = "nccl"
+_ID, _UNIQUE_ID = re.compile("[0-9a-f]{16}"), re.compile("([0-9a-f]{256})?")
+_KEY = re.compile("[0-9a-f]{16}(:[0-9]{1,9}:[0-9]{1,9})?")
+_FIELDS = {
+    "state": str,
+    "why": str,
+    "busy": bool,
+    "comms": list,
+    "counts": dict,
+    "refusals": list,
+    "verbs": bool,
+}
+POLL_SECONDS = 0.01
+
+
+class NcclFailedError(CwError):
+    """NCCL's communicators in process {pid} could not be taken down: {why}
+
+    Fix: see the job's log, with NCCL_DEBUG=WARN; then take again.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+def checked(answer: Status) -> Status:
+    """A job can answer anything, and parts of its answer go into commands to other processes.
+
+    :raises ValueError: it is no status of ours.
+    """
+    with suppress(KeyError, TypeError):
+        if (
+            answer["version"] == 1
+            and all(isinstance(answer[name], kind) for name, kind in _FIELDS.items())
+            and all(_KEY.fullmatch(key) and type(count) is int for key, count in answer["counts"].items())
+            and all(
+                _ID.fullmatch(comm["id"])
+                and _UNIQUE_ID.fullmatch(comm.get("fresh") or "")
+                and type(comm["rank"]) is type(comm["size"]) is int
+                for comm in answer["comms"]
+            )
+        ):
+            return {name: answer[name] for name in _FIELDS}
+    raise ValueError("its answer is not that of a libcwnccl.so which this version knows")
+
+
+class NcclRanks:
+    """Those of some processes that have made a communicator through our library."""
+
+    def __init__(self, pids: Iterable[int]) -> None:
+        self.pids = [pid for pid in pids if plugin_control.control_socket(pid, _KIND)]
+
+    def tell(self, command: str, values: Sequence[Mapping[str, object]] = ()) -> list[Status]:
+        """Send a command to all, each with its own NAME=VALUE words.
+
+        :raises NcclFailedError: one refused, or did not answer; the later ones were not asked.
+        """
+        return [
+            _ask(pid, " ".join([command, *(f"{name}={value}" for name, value in own.items())]))
+            for pid, own in zip(self.pids, values or [{}] * len(self.pids), strict=True)
+        ]
+
+    def tell_each(self, command: str) -> list[Status]:
+        """As :meth:`tell`, but one that fails has the state `silent`, or `gone` if it has exited."""
+        found = []
+        for pid in self.pids:
+            try:
+                found.append(_ask(pid, command))
+            except NcclFailedError as error:
+                state = "silent" if plugin_control.control_socket(pid, _KIND) else "gone"
+                found.append({"pid": pid, "state": state, "why": error.fields["why"]})
+        return found
+
+    def up(self, limit: timedelta) -> list[Status]:
+        """Let all continue, with new communicators if need be. Returns the statuses of those that don't."""
+        deadline = time.monotonic() + limit.total_seconds()
+        while left := [s for s in self.tell_each("resume") if s["state"] not in ("running", "gone")]:
+            if any(status["state"] == "lost" for status in left) or time.monotonic() > deadline:
+                break
+            time.sleep(POLL_SECONDS)
+        return left
+
+    def readdress(
+        self, own: Mapping[str, str], peers: Mapping[str, str], endpoints: Mapping[str, str]
+    ) -> None:
+        """After a restore: tell NCCL and our net plugin where they and their peers are now.
+
+        The tables are those of an :class:`~cw_snapshot.snapshot.network.addresses.AddressMap`.
+        """
+        self.tell(
+            "move",
+            [{**own, **_by_port(endpoints), **{f"{old}/0": new for old, new in peers.items()}}]
+            * len(self.pids),
+        )
+        for pid in self.pids:
+            if plugin_control.ask(pid, "quiesce") is not None:
+                plugin_control.ask(pid, "resume")  # finds this node's NICs
+
+
+def _by_port(endpoints: Mapping[str, str]) -> dict[str, str]:
+    return {"/".join(old.rsplit(":", 1)): new for old, new in endpoints.items()}
+
+
+def described(statuses: Iterable[Status]) -> list[str]:
+    return [f"pid {s['pid']} is {s['state']}" + (f": {s['why'][:300]}" if s["why"] else "") for s in statuses]
+
+
+def _ask(pid: int, line: str) -> Status:
+    try:
+        answer = plugin_control.ask(pid, line, kind=_KIND)
+        if answer is None:
+            raise ValueError("it has exited")
+        return {**checked(answer), "pid": pid}
+    except CwError as error:
+        raise NcclFailedError(pid=pid, why=error.fields["why"]) from error
+    except ValueError as error:
+        raise NcclFailedError(pid=pid, why=str(error)) from error

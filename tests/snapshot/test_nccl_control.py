@@ -1,0 +1,35 @@
+"""What a job answers in the library's name can't reach other processes' commands."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from cw_snapshot.coordinator.protocol.cut import behind, incomplete, raise_targets
+from cw_snapshot.snapshot.network.nccl_control import checked
+
+ID = "ab" * 8
+COMM = {"id": ID, "rank": 0, "size": 2, "fresh": "0" * 256}
+GOOD = {"version": 1, "state": "frozen", "why": "", "busy": False, "refusals": [], "verbs": False}
+GOOD |= {"comms": [COMM], "counts": {ID: 1, f"{ID}:0:1": 2}}
+WORDS = st.sampled_from([ID, f"{ID}\n", f"{ID}:x:1", f"{ID} down"]) | st.text(max_size=4)
+JSON = st.recursive(
+    st.none() | st.integers() | WORDS, lambda v: st.lists(v) | st.dictionaries(WORDS, v), max_leaves=3
+)
+
+
+def test_a_true_status_passes():
+    assert checked(GOOD)["counts"] == GOOD["counts"]
+
+
+@settings(max_examples=300, deadline=None, derandomize=True)
+@given(st.sampled_from([*GOOD, *COMM]), JSON)
+def test_any_other_is_rejected_or_harmless(field, value):
+    status = None
+    with suppress(ValueError):
+        status = checked(GOOD | ({field: value} if field in GOOD else {"comms": [COMM | {field: value}]}))
+    if status:
+        assert behind(raise_targets({}, [status]), [status]) == [{}]
+        assert set("".join([*status["counts"], *incomplete([status])])) <= set("0123456789abcdef:")
