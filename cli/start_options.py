@@ -107,8 +107,9 @@ def tell_start(request: StartRequest, *, on_nodes: bool) -> None:
             f"note: job {request.job} does not get {', '.join(dropped)}, which may open the snapshot "
             "store. If it needs them, give --pass-env NAME or --pass-env 'AWS_*'"
         )
-    if request.gpu and (added := for_snapshots(request.job, 0, caller_environment())):
-        note("set for snapshots of its GPUs: " + " ".join(f"{name}={value}" for name, value in added.items()))
+    if request.gpu:
+        added = map("=".join, for_snapshots(request.job, 0, caller_environment()).items())
+        note(" ".join(["set for snapshots of its GPUs:", *added, "(libcwnccl.so is preloaded)"]))
     lost = f"{request.stdin.file}, which the nodes may not have" if request.stdin.file else ""
     if lost := request.stdin.lost or (lost if on_nodes else ""):
         note(

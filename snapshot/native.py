@@ -48,6 +48,11 @@ def net_plugin() -> Path:
     return native_dir() / "libnccl-net-cwsnap.so"
 
 
+def nccl_library() -> Path:
+    """The library that is preloaded into GPU jobs. libcwnccl-named.so and libcwverbs.so are beside it."""
+    return native_dir().absolute() / "libcwnccl.so"
+
+
 def bundle_dir() -> Path:
     """The folder of our own criu. `CW_SNAPSHOT_CRIU_BUNDLE` names another one."""
     override = os.environ.get("CW_SNAPSHOT_CRIU_BUNDLE")

@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJ
 from cw_snapshot.coordinator.records.jobs import now_text
 from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
-from cw_snapshot.snapshot.gpu.environment import for_snapshots
+from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots
 
 _INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
 """gloo, NCCL and TensorPipe select a network interface by these variables."""
@@ -315,7 +315,7 @@ def _start_request(
     for variable in _INTERFACE_VARIABLES:
         job.setdefault(variable, interface)
     if request.gpu:
-        job |= for_snapshots(request.job, rank, job)
+        job |= for_snapshots(request.job, rank, job) | {WANTS_LIBRARIES: "1"}
     return wire.StartRequest(
         job=request.job,
         command=request.command,

@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.node.job_secrets import without_store_keys
 from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore, new_record
 from cw_snapshot.coordinator.state import exclusive
 from cw_snapshot.errors import UsageError
-from cw_snapshot.snapshot.gpu.environment import for_snapshots
+from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.launch import User, end_tree, find_user, launch_job
 from cw_snapshot.snapshot.native import program
@@ -142,6 +142,8 @@ def start_tree(
             )
         ranks = [str(request.nproc_per_node), str(place.node_rank), str(place.nnodes)]
         command = [program("cw-ranks"), *ranks, "--", *command]
+    if request.gpu or WANTS_LIBRARIES in environment:
+        environment = with_libraries(environment)
     user = None if request.user is None else find_user(request.user)
     with exclusive(store.lock_path(request.job), request.job):
         incarnation, own = store.next_incarnation(request.job, place.incarnation)

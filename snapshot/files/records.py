@@ -16,6 +16,7 @@ VOLATILE = ("/tmp", "/run", "/dev/shm")
 """The contents of these folders are gone after a reboot, and missing on every other node."""
 KERNEL_S_OWN = ("/proc/", "/sys/")
 """The kernel generates these files when they are read; criu restores them itself."""
+_OUR_PARTS = ("cw-ranks", "libcwnccl.so", "libcwnccl-named.so", "libcwverbs.so", "libnccl-net-cwsnap.so")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +60,10 @@ class FileRecord:
 
     @property
     def our_launcher(self) -> bool:
-        """Whether it is cw-ranks, the one program of ours within a job. Every installation has another build
-        of it, so snapshots carry it."""
-        return self.path.endswith("/native/cw-ranks") and not (
-            self.writable or self.uid or self.mode & 0o6000
-        )
+        """Whether it is cw-ranks or a library of ours within a job. Every installation has another build
+        of them, so snapshots carry them."""
+        name = self.path.rpartition("/native/")[2]
+        return name in _OUR_PARTS and not (self.writable or self.uid or self.mode & 0o6000)
 
     @property
     def sequential(self) -> bool:

@@ -10,7 +10,7 @@ import errno
 import os
 import secrets
 import stat
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -51,19 +51,20 @@ def apply(
     """Bring the files into the state that was decided.
 
     :param tag: goes into the names of the backups saved next to a file.
-    :param own: the incarnation's folder, which gets the snapshot's cw-ranks.
+    :param own: the incarnation's folder, which gets the snapshot's cw-ranks and libraries of ours.
     :param notes: receives a line for each action immediately, because the next one may fail.
     :returns: what must change in the images, by file id.
     """
     edits: dict[int, ImageEdit] = {}
     done: set[str] = set()
+    ours: dict[str, Path] = {}
     for decision in decisions:
         record = decision.record
         if decision.act is Act.USE:
             continue
         moved = redirected(record, redirect_to) if decision.act is Act.REDIRECT and redirect_to else None
         if decision.act is Act.REDIRECT and record.our_launcher and own is not None:
-            moved = own / "native" / "cw-ranks"
+            moved = ours.setdefault(record.path, _place_for(Path(record.path).name, own, ours.values()))
         if record.path not in done:
             done.add(record.path)
             notes += _change(decision, moved or Path(record.path), pour, tag)
@@ -74,6 +75,12 @@ def apply(
             where = f"at its old offset, {record.pos}" if end is None else f"at its new end, {end}"
             notes.append(f"kept {record.path}; the job continues {where}")
     return edits
+
+
+def _place_for(name: str, own: Path, taken: Collection[Path]) -> Path:
+    """A job may map two builds of a library: its snapshot's, and the installed one in newer processes."""
+    usual = own / "native" / name
+    return own / str(len(taken)) / "native" / name if usual in taken else usual
 
 
 def _change(decision: Decision, path: Path, pour: PourFile, tag: str) -> Iterator[str]:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from cw_snapshot.snapshot import native
+
 NEEDED = {
     # A process that has a multicast object hangs in the checkpoint (NVIDIA/nccl#2340).
     "NCCL_NVLS_ENABLE": "0",
@@ -18,7 +20,12 @@ NEEDED = {
     "NCCL_IB_DISABLE": "1",
     # It kills a process that seems to hang for 8 minutes; a take or the time until a restore may be longer.
     "TORCH_NCCL_ENABLE_MONITORING": "0",
+    # A take finds communicators that bypass libcwnccl.so by their threads' names.
+    "NCCL_SET_THREAD_NAME": "1",
 }
+
+WANTS_LIBRARIES = "CWSNAP_GPU_JOB"
+"""Asks a node for :func:`with_libraries`: only the node knows their paths. Older agents ignore it."""
 
 _AFTER_A_RESTORE = ("NCCL_NVLS_ENABLE", "NCCL_CUMEM_HOST_ENABLE")
 """Without these values new communicators fail or wait forever."""
@@ -33,6 +40,23 @@ def for_snapshots(job: str, tree: int, environment: Mapping[str, str]) -> dict[s
     """
     wanted = {**NEEDED, "NCCL_HOSTID": f"{job}-{tree}"}
     return {name: value for name, value in wanted.items() if name not in environment}
+
+
+def with_libraries(environment: Mapping[str, str]) -> dict[str, str]:
+    """A GPU job's environment with this node's NCCL libraries.
+
+    :raises NativePartsMissingError: the C parts are not installed.
+    """
+    job = {name: value for name, value in environment.items() if name != WANTS_LIBRARIES}
+    library = native.nccl_library()
+    # Every program of the job would complain. Without the library, a take refuses living communicators.
+    if not library.is_file() or {" ", ":"} & set(str(library)):
+        return job
+    # First, because the user may preload NCCL itself. A job that a job starts must not get two of ours.
+    theirs = job.get("LD_PRELOAD", "").replace(":", " ").split()
+    job["LD_PRELOAD"] = ":".join([str(library), *(p for p in theirs if not p.endswith(f"/{library.name}"))])
+    job.setdefault("VLLM_NCCL_SO_PATH", str(library.with_name("libcwnccl-named.so")))
+    return job
 
 
 def breaks_a_restore(environment: Mapping[str, str]) -> list[str]:
