@@ -35,10 +35,12 @@ def _built() -> TemporaryDirectory[str]:
     """Compiled once by each process."""
     made = TemporaryDirectory(prefix="fake-gpu-")
     folder, library = Path(made.name), ("-fPIC", "-shared", f"-I{SOURCES}")
-    driver = [HERE / "fake_driver.c"]
+    driver = [HERE / "fake_driver.c", HERE / "fake_faults.c"]
     compile_c(driver, folder / "libfakecuda.so", *library)
     compile_c(driver, folder / "libfakecuda-old.so", *library, "-DOLD_DRIVER")
-    compile_c([HERE / "fake_job.c"], folder / "fake_job", f"-I{SOURCES}", "-lpthread")
+    compile_c(
+        [HERE / "fake_job.c", HERE / "fake_process.c"], folder / "fake_job", f"-I{SOURCES}", "-lpthread"
+    )
     return made
 
 

@@ -4,10 +4,12 @@
 #ifndef FAKE_H
 #define FAKE_H
 
+#include <pthread.h>
 #include <stdint.h>
 
 #define FAKE_AT 0x200000000000ull
 #define FAKE_MAGIC 0x4155444345414641ull
+#define GPU_MEMORY ((uint64_t *)(FAKE_AT + (1 << 20)))
 
 enum { FAKE_LOCK = 1, FAKE_CHECKPOINT, FAKE_RESTORE, FAKE_UNLOCK };
 
@@ -18,9 +20,18 @@ struct fake_process {
 	uint32_t asked, answered; /* numbers of requests */
 	int32_t call, result;
 	uint32_t limit_ms;
-	uint32_t reserved;
+	uint32_t communicators; /* NCCL's: while one lives, the lock fails */
 	uint64_t bytes; /* of GPU memory */
 	uint8_t gpu[16];
 };
+
+/* Held by the driver while calls must wait. */
+extern pthread_mutex_t fake_calls;
+
+/* Makes the caller a CUDA process with the device file `path` and `bytes` at GPU_MEMORY. */
+volatile struct fake_process *fake_process_start(const char *path, uint64_t bytes, unsigned int poll_us);
+
+/* Does what the file that `variable` names says about this call; returns the error to report, or 0. */
+int fake_fault(const char *variable, const char *call, int pid, int rank);
 
 #endif

@@ -11,8 +11,7 @@
  *                     ` early` for an unlock without its memory, and `CALL RANK RESULT`; questions only then
  * FAKE_CUDA_TOGETHER  a folder: no lock is had before both of two ranks were asked for theirs, as when one waits in
  *                     a collective for the other
- * FAKE_CUDA_FAULTS    a file with lines `CALL RANK ACTION [once]`; actions: hang, crash, kill, slow, or a
- *                     CUresult, or stop: somebody stops the process just then. RANK -1 is any.
+ * FAKE_CUDA_FAULTS    a file of faults (fake_faults.c)
  */
 #define _GNU_SOURCE
 #include "cuda_abi.h"
@@ -83,51 +82,6 @@ static int memory_of(int pid, struct fake_process *found)
 	return -1;
 }
 
-/* Whether the fault of a line happens now; one that is to happen once leaves a mark. */
-static int due(const char *file, const char *line, int once)
-{
-	char mark[512];
-	unsigned int hash = 5381;
-
-	for (const char *c = line; *c; c++)
-		hash = hash * 33 + (unsigned char)*c;
-	snprintf(mark, sizeof(mark), "%s.%08x", file, hash);
-	int fd = once ? open(mark, O_CREAT | O_EXCL | O_CLOEXEC, 0600) : 0;
-	if (once && fd >= 0)
-		close(fd);
-	return fd >= 0;
-}
-
-static int fault(const char *call, int pid, int rank)
-{
-	const char *path = getenv("FAKE_CUDA_FAULTS");
-	char line[128], name[32], action[32], once[8];
-	int wanted, result = 0;
-	FILE *file = path ? fopen(path, "re") : NULL;
-
-	while (file && fgets(line, sizeof(line), file)) {
-		once[0] = 0;
-		if (sscanf(line, "%31s %d %31s %7s", name, &wanted, action, once) < 3 || strcmp(name, call) ||
-		    (wanted != -1 && wanted != rank) || !due(path, line, once[0]))
-			continue;
-		if (!strcmp(action, "hang"))
-			for (;;)
-				pause();
-		if (!strcmp(action, "crash"))
-			abort();
-		if (!strcmp(action, "kill"))
-			kill(pid, SIGKILL);
-		if (!strcmp(action, "stop"))
-			kill(pid, SIGSTOP);
-		if (!strcmp(action, "slow"))
-			usleep(300000);
-		result = atoi(action);
-	}
-	if (file)
-		fclose(file);
-	return result;
-}
-
 static void note(const char *call, int rank, const char *what)
 {
 	const char *path = getenv("FAKE_CUDA_JOURNAL");
@@ -187,7 +141,7 @@ static int ask(int pid, int call, const char *name, uint32_t limit_ms)
 	int early = call == FAKE_UNLOCK && process.state == CU_PROCESS_STATE_CHECKPOINTED, halted = stopped(pid);
 	if (call || halted)
 		note(name, process.rank, halted ? "begin stopped" : early ? "begin early" : "begin");
-	int result = fault(name, pid, process.rank);
+	int result = fake_fault("FAKE_CUDA_FAULTS", name, pid, process.rank);
 	if (!result && call == FAKE_LOCK)
 		result = wait_for_peer(process.rank, limit_ms);
 	if (!result) {
@@ -229,7 +183,7 @@ static int look(int pid, const char *name, size_t offset, int *value)
 	if (fd < 0)
 		return CUDA_ERROR_NOT_INITIALIZED;
 	close(fd);
-	int result = fault(name, pid, process.rank);
+	int result = fake_fault("FAKE_CUDA_FAULTS", name, pid, process.rank);
 	if (!result && (result = ask(pid, 0, "look", 0)) == CUDA_SUCCESS) {
 		close(memory_of(pid, &process));
 		*value = *(int32_t *)((char *)&process + offset);

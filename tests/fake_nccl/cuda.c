@@ -1,0 +1,71 @@
+/* libcuda.so.1 as a job sees it: contexts and synchronization. */
+#include "inside.h"
+
+#define INVALID_CONTEXT 201
+
+void (*fake_cuda_wait)(void *stream);
+static volatile struct fake_process *process;
+static __thread void *current;
+
+int fake_rank(void)
+{
+	return atoi(getenv("RANK") ?: "0");
+}
+
+int fake_nccl_fault(const char *call)
+{
+	return fake_fault("FAKE_NCCL_FAULTS", call, getpid(), fake_rank());
+}
+
+static void start(void)
+{
+	const char *device = getenv("FAKE_CUDA_DEVICE");
+
+	if (device)
+		process = fake_process_start(device, GPU_BYTES, 4000);
+}
+
+void fake_cuda_call(void)
+{
+	static pthread_once_t once = PTHREAD_ONCE_INIT;
+
+	pthread_once(&once, start);
+	current = current ?: CONTEXT_OF(0);
+	pthread_mutex_lock(&fake_calls);
+	pthread_mutex_unlock(&fake_calls);
+}
+
+void fake_cuda_communicators(int more)
+{
+	if (process)
+		__atomic_add_fetch(&process->communicators, more, __ATOMIC_SEQ_CST);
+}
+
+int cuCtxGetCurrent(void **context)
+{
+	*context = current;
+	return OK;
+}
+
+int cuCtxSetCurrent(void *context)
+{
+	TRY(fake_nccl_fault(__func__));
+	current = context;
+	return OK;
+}
+
+int cuCtxSynchronize(void)
+{
+	if (!current)
+		return INVALID_CONTEXT;
+	TRY(fake_nccl_fault(__func__));
+	if (fake_cuda_wait)
+		fake_cuda_wait(NULL);
+	return OK;
+}
+
+int cuStreamIsCapturing(void *stream, int *status)
+{
+	*status = stream == CAPTURING_STREAM;
+	return OK;
+}

@@ -1,0 +1,309 @@
+/* A job over NCCL that checks every word it receives.
+ *
+ *   nccl_job PROGRAM FOLDER SIZE [FIRST_RANK COUNT]
+ *
+ * Forks COUNT ranks (default: all), which meet through FOLDER. Each prints `RANK STEP LOSS` as fake_job does; the
+ * number that a step adds to the GPU's memory has come through NCCL. Files in FOLDER steer it:
+ *
+ *   end     all ranks destroy their communicators and exit
+ *   abort   each rank's watchdog aborts the spare communicator, and prints `aborted RANK`
+ *   stick   rank 0 waits outside NCCL, one call behind the others, and prints `stuck`
+ */
+#define _GNU_SOURCE
+#include "api.h"
+#include "fake.h"
+
+#include <dlfcn.h>
+#include <stdbool.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#define WORDS 64
+#define BATCHES 4
+#define NAP_US 30000
+#define MUST(call) must(call, #call)
+#define STREAM(number) ((void *)(intptr_t)(16 + (number)))
+
+static int rank, size;
+static const char *folder;
+static struct comm *world, *second, *spare;
+static _Atomic bool ending;
+
+static void must(int error, const char *what)
+{
+	if (error && error != IN_PROGRESS) {
+		printf("failed %d: %s: %d\n", rank, what, error);
+		_exit(1);
+	}
+}
+
+static const char *path_of(const char *name)
+{
+	static __thread char path[512];
+
+	snprintf(path, sizeof(path), "%s/%s", folder, name);
+	return path;
+}
+
+static bool told(const char *name)
+{
+	return !access(path_of(name), F_OK);
+}
+
+static void settle(struct comm *comm)
+{
+	for (int state;; usleep(2000)) {
+		MUST(ncclCommGetAsyncError(comm, &state) ?: state);
+		if (state == OK)
+			return;
+	}
+}
+
+static void finish(struct comm *comm, int stream)
+{
+	fake_stream_wait(STREAM(stream));
+	settle(comm);
+}
+
+static unique_id shared_id(const char *name)
+{
+	unique_id id;
+
+	if (!rank) {
+		MUST(ncclGetUniqueId(&id));
+		FILE *file = fopen(path_of(name), "w");
+		MUST(!file || !fwrite(&id, sizeof(id), 1, file) || fclose(file));
+	}
+	for (bool whole = !rank; !whole; usleep(5000)) {
+		FILE *file = fopen(path_of(name), "r");
+		whole = file && fread(&id, sizeof(id), 1, file);
+		if (file)
+			fclose(file);
+	}
+	return id;
+}
+
+static struct comm *create(const char *name, bool blocking)
+{
+	struct config config = { sizeof(config), CONFIG_MAGIC, 21400, blocking };
+	struct comm *comm;
+
+	MUST(ncclCommInitRankConfig(&comm, size, shared_id(name), rank, &config));
+	settle(comm);
+	return comm;
+}
+
+/* Linear in the weight, so a sum over ranks has a closed form. */
+static void fill(uint64_t *words, uint64_t weight, uint64_t step, uint64_t tag)
+{
+	for (uint64_t i = 0; i < WORDS; i++)
+		words[i] = weight * (step + (tag << 24) + (i << 32));
+}
+
+static void expect(const uint64_t *words, uint64_t weight, uint64_t step, uint64_t tag)
+{
+	uint64_t right[WORDS];
+
+	fill(right, weight, step, tag);
+	if (memcmp(words, right, sizeof(right))) {
+		printf("wrong %d: step %lu has %lx, not %lx\n", rank, step, words[0], right[0]);
+		_exit(1);
+	}
+}
+
+/* `members` has a bit for each rank of the world that takes part. Returns the step, as the sum tells it. */
+static uint64_t sum(struct comm *comm, uint64_t members, uint64_t step, int tag)
+{
+	uint64_t words[WORDS];
+
+	members &= (1u << size) - 1;
+	fill(words, 1u << rank, step, tag);
+	MUST(ncclAllReduce(words, words, WORDS, UINT64, SUM, comm, STREAM(tag)));
+	finish(comm, tag);
+	expect(words, members, step, tag);
+	return words[0] / members - ((uint64_t)tag << 24);
+}
+
+/* Leaves its call in flight until the next step. */
+static void data_parallel(uint64_t step)
+{
+	static uint64_t words[WORDS];
+	static void *registration;
+
+	if (step > 1) {
+		finish(second, 1);
+		expect(words, (1u << size) - 1, step - 1, 1);
+		MUST(ncclCommDeregister(second, registration));
+	}
+	MUST(ncclCommRegister(second, words, sizeof(words), &registration));
+	fill(words, 1u << rank, step, 1);
+	MUST(ncclAllReduce(words, words, WORDS, UINT64, SUM, second, STREAM(1)));
+}
+
+/* Sends one microbatch to a neighboring stage and receives another, in one group; a number out of range is none. */
+static void trade(int peer, int sent, int received, uint64_t step)
+{
+	uint64_t out[WORDS], in[WORDS];
+	bool receives = received >= 0 && received < BATCHES;
+
+	if (peer < 0 || peer >= size)
+		return;
+	fill(out, rank + 1, step, sent);
+	MUST(ncclGroupStart());
+	if (sent >= 0 && sent < BATCHES)
+		MUST(ncclSend(out, WORDS, UINT64, peer, second, STREAM(1)));
+	if (receives)
+		MUST(ncclRecv(in, WORDS, UINT64, peer, second, STREAM(1)));
+	MUST(ncclGroupEnd());
+	finish(second, 1);
+	if (receives)
+		expect(in, peer + 1, step, received);
+	usleep(NAP_US / 8);
+}
+
+/* 1F1B, for up to BATCHES stages. */
+static void pipeline(uint64_t step)
+{
+	int ahead = size - 1 - rank;
+
+	for (int batch = 0; batch < ahead; batch++) {
+		trade(rank - 1, -1, batch, step);
+		trade(rank + 1, batch, -1, step);
+	}
+	trade(rank - 1, -1, ahead, step);
+	for (int batch = 0; batch < BATCHES; batch++) {
+		trade(rank + 1, batch + ahead, batch, step);
+		trade(rank - 1, batch, batch + ahead + 1, step);
+	}
+}
+
+/* A lasting split of the even and the odd ranks, in reverse order; and one without rank 0 that lives for two steps. */
+static void splits(uint64_t step)
+{
+	static struct comm *half, *brief;
+	int place;
+
+	if (!half)
+		MUST(ncclCommSplit(world, rank % 2, -rank, &half, NULL));
+	MUST(ncclCommUserRank(half, &place) ?: place != (size - 1 - rank) / 2);
+	sum(half, 0x5555 << rank % 2, step, 2);
+	if (step % 2)
+		MUST(ncclCommSplit(world, rank ? 0 : -1, 0, &brief, NULL));
+	if (rank)
+		sum(brief, ~1, step, 3);
+	if (rank && step % 2 == 0)
+		MUST(ncclCommDestroy(brief));
+}
+
+static bool goes_on(struct comm *comm, int stream)
+{
+	char end = told("end");
+
+	MUST(ncclBcast(&end, 1, INT8, 0, comm, STREAM(stream)));
+	finish(comm, stream);
+	return !end;
+}
+
+static void *second_thread(void *none)
+{
+	MUST(cuCtxSetCurrent(CONTEXT_OF(rank)));
+	for (uint64_t step = 1; goes_on(second, 1); step++) {
+		usleep(NAP_US / (1 + rank));
+		sum(second, ~0, step, 1);
+	}
+	return none;
+}
+
+/* Asks all the time, as torch's does. */
+static void *watchdog(void *none)
+{
+	for (int device; !ending; usleep(NAP_US)) {
+		settle(world);
+		MUST(ncclCommCuDevice(world, &device) ?: device != rank);
+		if (spare && told("abort")) {
+			MUST(ncclCommAbort(spare));
+			spare = NULL;
+			printf("aborted %d\n", rank);
+		}
+	}
+	return none;
+}
+
+static void learn(uint64_t step)
+{
+	static uint64_t without_gpu[GPU_BYTES / 8] = { 1, [GPU_BYTES / 8 - 1] = GPU_BYTES / 8 };
+	uint64_t *first = getenv("FAKE_CUDA_DEVICE") ? GPU_MEMORY : without_gpu, *last = first + GPU_BYTES / 8 - 1;
+
+	pthread_mutex_lock(&fake_calls);
+	*first = *first * 6364136223846793005ull + step;
+	*last = *last * 6364136223846793005ull + step;
+	uint64_t loss = *first ^ *last;
+	pthread_mutex_unlock(&fake_calls);
+	printf("%d %lu %016lx\n", rank, step, loss);
+}
+
+static int train(const char *program)
+{
+	bool threads = !strcmp(program, "threads");
+	void (*work)(uint64_t) = !strcmp(program, "1f1b") ? pipeline : !strcmp(program, "splits") ? splits : data_parallel;
+	pthread_t watching, working;
+	struct comm *hidden;
+	void *window;
+
+	MUST(cuCtxSetCurrent(CONTEXT_OF(rank)));
+	world = create("world", true);
+	second = create("second", false);
+	if (!strcmp(program, "spare"))
+		spare = create("spare", true);
+	if (!strcmp(program, "window"))
+		MUST(ncclCommWindowRegister(world, &window, sizeof(window), &window, 0));
+	if (!strcmp(program, "hidden")) {
+		typeof(ncclCommInitRank) *init = dlsym(dlopen("libnccl.so.2", RTLD_NOW), "ncclCommInitRank");
+		MUST(init(&hidden, size, shared_id("hidden"), rank));
+	}
+	MUST(pthread_create(&watching, NULL, watchdog, NULL));
+	if (threads)
+		MUST(pthread_create(&working, NULL, second_thread, NULL));
+	for (uint64_t step = 1; goes_on(world, 0); step++) {
+		if (!threads)
+			work(step);
+		usleep(NAP_US / (1 + (rank + step) % size)); /* so that ranks are rarely at the same call */
+		if (!rank && told("stick"))
+			for (puts("stuck"); told("stick");)
+				usleep(NAP_US);
+		learn(sum(world, ~0, step, 0));
+	}
+	ending = true;
+	pthread_join(watching, NULL);
+	if (threads)
+		pthread_join(working, NULL);
+	MUST(ncclCommDestroy(second));
+	MUST(ncclCommFinalize(world) ?: ncclCommDestroy(world));
+	printf("ended %d\n", rank);
+	return 0;
+}
+
+int main(int argc, char **argv)
+{
+	int failed = 0;
+	char number[16];
+
+	if (argc != 4 && argc != 6)
+		return 2;
+	folder = argv[2];
+	size = atoi(argv[3]);
+	rank = argc == 6 ? atoi(argv[4]) : 0;
+	setlinebuf(stdout);
+	for (int left = argc == 6 ? atoi(argv[5]) : size; left--; rank++)
+		if (!fork()) {
+			snprintf(number, sizeof(number), "%d", rank);
+			setenv("RANK", number, 1);
+			return train(argv[1]);
+		}
+	for (int status; wait(&status) > 0;)
+		failed |= status;
+	return !!failed;
+}
