@@ -31,6 +31,7 @@ install(FILES ${CMAKE_BINARY_DIR}/VERSION DESTINATION cw_snapshot/native)
 add_subdirectory(criu_cow_c)
 include(criu_cow_c/routes.cmake)
 add_subdirectory(cuda_ckpt_c)
+add_subdirectory(nccl_ckpt_c)
 add_subdirectory(nccl_net_c)
 add_subdirectory(storage_c)
 

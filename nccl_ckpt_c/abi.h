@@ -1,0 +1,46 @@
+// The part of NCCL's interface that several of our files use (nccl.h, up to 2.30).
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+
+#define CW_EXPORT extern "C" __attribute__((visibility("default")))
+
+namespace cwsnap {
+
+enum Result : int {
+  kSuccess = 0,
+  kSystemError = 2,
+  kInvalidArgument = 4,
+  kInvalidUsage = 5,
+  kInProgress = 7,
+  kTimeout = 8,
+};
+
+inline bool accepted(Result result) { return result == kSuccess || result == kInProgress; }
+
+using Handle = struct ncclComm*;
+using Stream = struct CUstream_st*;
+using Context = struct CUctx_st*;
+
+// A magic number of 8 bytes, then the root's sockaddr (ncclBootstrapHandle in NCCL's bootstrap.h).
+struct UniqueId {
+  unsigned char bytes[128];
+};
+
+CW_EXPORT Result ncclGetUniqueId(UniqueId*);
+CW_EXPORT Result ncclCommInitRank(Handle*, int size, UniqueId, int rank);
+CW_EXPORT Result ncclCommInitRankConfig(Handle*, int size, UniqueId, int rank, void* config);
+CW_EXPORT Result ncclCommFinalize(Handle);
+CW_EXPORT Result ncclCommDestroy(Handle);
+CW_EXPORT Result ncclCommAbort(Handle);
+CW_EXPORT Result ncclCommGetAsyncError(Handle, Result*);
+CW_EXPORT Result ncclCommCount(Handle, int*);
+CW_EXPORT Result ncclCommUserRank(Handle, int*);
+CW_EXPORT Result ncclCommCuDevice(Handle, int*);
+CW_EXPORT Result ncclCommRegister(Handle, void* buffer, size_t, void** registration);
+CW_EXPORT Result ncclRedOpCreatePreMulSum(int* op, void* scalar, int type, int residence, Handle);
+CW_EXPORT Result ncclGroupStart();
+CW_EXPORT Result ncclGroupEnd();
+
+}  // namespace cwsnap

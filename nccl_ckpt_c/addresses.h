@@ -1,0 +1,24 @@
+// NCCL binds for ever to the address that it saw first (its bootstrap.cc, net_socket.cc), and the armed ids
+// name their roots' addresses as of the take. After a move we translate both.
+#pragma once
+
+#include <string>
+
+#include "process.h"
+
+namespace cwsnap::addresses {
+
+using Address = std::string;  // 4 or 16 bytes
+
+struct Moves {
+  std::map<Address, Address> own;
+  std::map<std::pair<Address, uint16_t>, Address> peers;  // port 0: any other
+};
+
+// The states of a take keep these calls apart.
+void arm(const std::vector<Armed>&);
+void move(const Moves&);
+// Only the root of the communicator being made is translated: its old address may be another node's now.
+void seek_root(const UniqueId* or_null);
+
+}  // namespace cwsnap::addresses

@@ -1,0 +1,200 @@
+#include "commands.h"
+
+#include <arpa/inet.h>
+
+#include <charconv>
+#include <stdexcept>
+
+#include "addresses.h"
+#include "take.h"
+
+namespace cwsnap {
+namespace {
+
+using Text = std::string_view;
+
+constexpr const char* kStates[] = {"running", "frozen", "armed", "going-down", "down", "going-up", "lost"};
+constexpr uint64_t kLongestMs = 1ull << 40, kLargestRank = 999'999'999;
+constexpr char kNoThread[] = "no thread could be started";
+
+void require(bool holds, Text otherwise, Text word = "") {
+  if (!holds) throw std::runtime_error(std::string(otherwise).append(word.substr(0, 200)));
+}
+
+std::string state_of(const Process& self) { return kStates[static_cast<int>(self.state)]; }
+
+void require_state(const Process& self, std::initializer_list<State> states) {
+  require(std::count(states.begin(), states.end(), self.state),
+          "it is " + state_of(self) + (self.why.empty() ? "" : ": "), self.why);
+}
+
+// Removes and returns what comes before the separator, or all.
+Text next(Text& text, char separator) {
+  const Text first = text.substr(0, text.find(separator));
+  text.remove_prefix(std::min(text.size(), first.size() + 1));
+  return first;
+}
+
+uint64_t number(Text text, uint64_t largest = UINT64_MAX, int base = 10) {
+  uint64_t value = 0;
+  const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), value, base);
+  require(error == std::errc() && end == text.data() + text.size() && value <= largest, "bad number: ", text);
+  return value;
+}
+
+uint64_t comm_id(Text text) {
+  require(text.size() == 16, "bad communicator: ", text);
+  return number(text, UINT64_MAX, 16);
+}
+
+addresses::Address address(Text text) {
+  if (text.size() > 2 && text.front() == '[' && text.back() == ']') text = text.substr(1, text.size() - 2);
+  char bytes[16];
+  const bool v6 = text.find(':') != Text::npos;
+  require(inet_pton(v6 ? AF_INET6 : AF_INET, std::string(text).c_str(), bytes) == 1, "bad address: ", text);
+  return {bytes, v6 ? 16u : 4u};
+}
+
+void target(Process& self, Text words) {
+  Counts raised = self.targets;
+  while (!words.empty()) {
+    Text value = next(words, ' '), name = next(value, '=');
+    Key key{comm_id(next(name, ':')), kCollective, kCollective};
+    if (!name.empty()) {
+      std::get<1>(key) = number(next(name, ':'), kLargestRank);
+      std::get<2>(key) = number(name, kLargestRank);
+    }
+    raised[key] = std::max(raised[key], number(value));
+  }
+  if (self.state == State::frozen) self.targets = raised;
+  self.changed.notify_all();
+}
+
+void arm(Process& self, Text words) {
+  require_state(self, {State::frozen});
+  const int64_t up_ms = number(next(words, ' '), kLongestMs);
+  require(!self.busy() && !self.behind(self.targets), "it has made NCCL calls since the cut");
+  for (const auto& refusal : self.all_refusals()) require(false, "it uses ", refusal);
+  std::map<uint64_t, std::vector<Comm*>> left;
+  for (Comm* comm : self.living) left[comm->id].push_back(comm);
+  std::vector<Armed> plan;
+  while (!words.empty()) {
+    Text value = next(words, ' '), name = next(value, '=');
+    const auto ranks = left.extract(comm_id(name));
+    require(!ranks.empty(), "it has no communicator ", name);
+    require(value.size() == 2 * sizeof(UniqueId), "bad unique id for ", name);
+    UniqueId id;
+    for (size_t i = 0; i < sizeof id; ++i) id.bytes[i] = number(value.substr(2 * i, 2), 255, 16);
+    plan.push_back({ranks.mapped(), id});
+  }
+  require(left.empty(), "it has made a communicator since the cut");
+  addresses::arm(plan);
+  self.plan = plan;
+  self.up_ms = up_ms;
+  self.enter(State::armed);
+}
+
+void move_addresses(Process& self, Text words) {
+  require_state(self, {State::down});
+  addresses::Moves moves;
+  while (!words.empty()) {
+    Text value = next(words, ' '), name = next(value, '=');
+    const auto old = address(next(name, '/')), now = address(value);
+    require(old.size() == now.size(), "NCCL can't move between IPv4 and IPv6: ", value);
+    (name.empty() ? moves.own[old] : moves.peers[{old, number(name, UINT16_MAX)}]) = now;
+  }
+  addresses::move(moves);
+}
+
+std::string hex(uint64_t value, int digits = 16) {
+  std::string text;
+  while (digits--) text += "0123456789abcdef"[value >> 4 * digits & 15];
+  return text;
+}
+
+std::string json(Text text) {
+  std::string out = "\"";
+  for (const unsigned char c : text)
+    out += c < ' ' || c > '~' || c == '"' || c == '\\' ? "\\u" + hex(c, 4) : std::string(1, c);
+  return out + '"';
+}
+
+std::string status(Process& self, bool verbs) {
+  using std::to_string;
+  const bool busy = self.busy();  // first, because it notices communicators that have become ready
+  std::string comms, counts, refusals;
+  const auto add = [](std::string& list, const std::string& item) { list += (list.empty() ? "" : ",") + item; };
+  for (const auto& refusal : self.all_refusals()) add(refusals, json(refusal));
+  for (const Comm* comm : self.living) {
+    if (!comm->ready) continue;
+    std::string fresh;
+    if (comm->fresh)
+      for (const auto byte : comm->fresh->bytes) fresh += hex(byte, 2);
+    add(comms, "{\"id\":" + json(hex(comm->id)) + ",\"rank\":" + to_string(comm->rank) + ",\"size\":" +
+                   to_string(comm->size) + (fresh.empty() ? "" : ",\"fresh\":" + json(fresh)) + "}");
+  }
+  for (const auto& [key, count] : self.counts()) {
+    const auto [id, from, to] = key;
+    const auto ends = from == kCollective ? "" : ":" + to_string(from) + ":" + to_string(to);
+    add(counts, json(hex(id) + ends) + ":" + to_string(count));
+  }
+  return "{\"version\":1,\"state\":" + json(state_of(self)) + ",\"why\":" + json(self.why) +
+         ",\"busy\":" + (busy ? "true" : "false") + ",\"comms\":[" + comms + "],\"counts\":{" + counts +
+         "},\"refusals\":[" + refusals + "],\"verbs\":" + (verbs ? "true" : "false") + "}";
+}
+
+}  // namespace
+
+void Commands::obey(Process& self, Text line) {
+  const Text whole = line, command = next(line, ' ');
+  if (whole == "status") return;
+  if (command == "freeze") {
+    require_state(self, {State::running, State::frozen});
+    lease_ms_ = number(line, kLongestMs);
+    self.why.clear();
+    self.enter(State::frozen);
+  } else if (command == "target") {
+    target(self, line);
+  } else if (whole == "prepare") {
+    require(self.state != State::frozen || prepare(self), kNoThread);
+  } else if (command == "arm") {
+    arm(self, line);
+  } else if (whole == "down") {
+    require_state(self, {State::armed, State::going_down, State::down});
+    require(self.state != State::armed || go_down(self), kNoThread);
+  } else if (command == "move") {
+    move_addresses(self, line);
+  } else if (whole == "resume") {
+    require(resume(self, false), kNoThread);
+  } else if (whole == "thaw") {
+    require_state(self, {State::running, State::frozen, State::armed});
+    self.enter(State::running);
+  } else {
+    require(whole == "renew", "unknown command: ", whole);
+  }
+  lease_ = Patience(lease_ms_);
+}
+
+std::string Commands::answer(Text line) {
+  const bool verbs = verbs::in_use();  // takes the loader's lock, so not under ours
+  const Lock lock(process().mutex);
+  try {
+    obey(process(), line);
+    return status(process(), verbs);
+  } catch (const std::exception& error) {
+    return "{\"error\":" + json(error.what()) + "}";
+  }
+}
+
+bool Commands::watch_lease() {
+  Process& self = process();
+  const Lock lock(self.mutex);
+  if (self.state == State::running || self.loss_told) return false;
+  if (lease_.over() && self.state != State::going_up) {
+    if (self.why.empty()) self.why = "its lease ran out";
+    resume(self, true);
+  }
+  return true;
+}
+
+}  // namespace cwsnap

@@ -1,0 +1,112 @@
+#include "gate.h"
+
+#include <algorithm>
+
+namespace cwsnap {
+namespace {
+
+thread_local struct {
+  int groups;
+  bool in_unit;
+} thread;
+
+bool may_begin(const Process& self, Call::Kind kind) {
+  if (self.state != State::frozen) return self.state == State::running || self.loss_told;
+  // The second comparison is between our own ranks, of which the coordinator sees only the foremost.
+  return kind == Call::uncounted || self.behind(self.targets) || self.behind(self.counts());
+}
+
+bool rejected(Result result) { return result == kInvalidArgument || result == kInvalidUsage; }
+
+void close_unit(Process& self, bool launched) {
+  const auto mine = [](const Effect& effect) { return effect.thread == &thread; };
+  for (const Effect& effect : self.effects) {
+    if (!mine(effect)) continue;
+    Comm* comm = effect.comm;
+    if (effect.kind == Effect::counted && !launched) --*effect.counter;
+    if (effect.kind == Effect::destroyed) self.drop(comm);
+    if (effect.kind == Effect::made) {
+      comm->making = false;
+      if (!comm->gone) comm->poll();
+    }
+  }
+  self.effects.erase(std::remove_if(self.effects.begin(), self.effects.end(), mine), self.effects.end());
+  thread.in_unit = false;
+  --self.units;
+  if (self.state == State::frozen) self.changed.notify_all();
+}
+
+void end_group(bool launched) {
+  if (inside_nccl || !thread.groups || --thread.groups || !thread.in_unit) return;
+  const Lock lock(process().mutex);
+  close_unit(process(), launched);
+}
+
+}  // namespace
+
+void Access::look_up(Handle ours) {
+  // NCCL hands out a non-blocking split only when it is complete. We did so at once, so we wait here.
+  while ((comm = self.find(ours)) && !comm->ready && !comm->making && comm->poll() == kInProgress &&
+         !comm->real.get())
+    run([] { return usleep(1000); });
+  real = comm ? comm->real.get() : nullptr;
+  if (!comm || comm->leaving || (!real && !comm->ready))
+    result = kInvalidArgument;
+  else if (comm->lost)
+    result = kSystemError;
+}
+
+Call::Call(Handle ours, Kind kind) {
+  if (!thread.in_unit) {
+    while (!may_begin(self, kind) && (!ours || self.find(ours))) self.changed.wait(lock_);
+    thread.in_unit = true;
+    ++self.units;
+    if (!may_begin(self, uncounted)) close_unit(self, false);  // woken by an abort: the gate stays shut
+  }
+  if (ours) look_up(ours);
+}
+
+Call::~Call() {
+  if (thread.in_unit && !thread.groups) close_unit(self, !rejected(result));
+}
+
+void Call::count(uint64_t& counter) {
+  ++counter;
+  self.effects.push_back({&thread, comm, Effect::counted, &counter});
+  if (self.state == State::frozen) self.changed.notify_all();
+}
+
+void Call::makes(Comm* made) { self.effects.push_back({&thread, made, Effect::made, nullptr}); }
+void Call::destroys() { self.effects.push_back({&thread, comm, Effect::destroyed, nullptr}); }
+
+Visit::Visit(Handle ours, Kind kind) {
+  for (look_up(ours); kind == when_up && !result && !real; look_up(ours)) self.changed.wait(lock_);
+  ++self.visitors;
+}
+
+Visit::~Visit() {
+  if (!--self.visitors) self.changed.notify_all();
+}
+
+void forget_thread() { thread = {}; }
+
+// A group waits at its first call, not here: torch wraps its aborts in one.
+CW_EXPORT Result ncclGroupStart() {
+  const Result result = REAL(ncclGroupStart)();
+  if (!inside_nccl && !result) ++thread.groups;
+  return result;
+}
+
+CW_EXPORT Result ncclGroupEnd() {
+  const Result result = REAL(ncclGroupEnd)();
+  end_group(!rejected(result));
+  return result;
+}
+
+CW_EXPORT Result ncclGroupSimulateEnd(void* estimate) {
+  const Result result = REAL(ncclGroupSimulateEnd)(estimate);
+  end_group(false);
+  return result;
+}
+
+}  // namespace cwsnap

@@ -1,0 +1,54 @@
+// The two ways in which a call of the job gets at a real communicator. Both hold the mutex, except in `run`.
+#pragma once
+
+#include "process.h"
+
+namespace cwsnap {
+
+class Access {
+ public:
+  template <typename Function>
+  auto run(Function function) {
+    lock_.unlock();
+    const auto result = function();
+    lock_.lock();
+    return result;
+  }
+
+  Process& self = process();
+  Comm* comm = nullptr;
+  Handle real = nullptr;
+  Result result = kSuccess;  // an error at first means that the call must not be made
+
+ protected:
+  void look_up(Handle ours);
+  Lock lock_{self.mutex};
+};
+
+// A call that involves peers. It opens a unit, which closes with the call or with the outermost group.
+// There is no cut while a unit is open, and none opens between the cut and the end of the take.
+class Call : public Access {
+ public:
+  enum Kind {
+    counted,    // when frozen, waits unless the process is behind
+    uncounted,  // passes when frozen: no count tells us that a peer waits in it
+  };
+  Call(Handle ours_or_null, Kind);
+  ~Call();
+
+  void count(uint64_t& counter);
+  void makes(Comm*);
+  void destroys();
+};
+
+// A local call. It does not disturb a cut, and only keeps `real` from being destroyed.
+class Visit : public Access {
+ public:
+  enum Kind { at_once /* `real` is null while down */, when_up };
+  Visit(Handle ours, Kind);
+  ~Visit();
+};
+
+void forget_thread();  // in a forked child
+
+}  // namespace cwsnap

@@ -1,0 +1,209 @@
+// The job makes and ends communicators.
+#include <algorithm>
+#include <cstdlib>
+
+#include "control.h"
+#include "gate.h"
+
+namespace cwsnap {
+namespace {
+
+constexpr int kNoColor = -1;
+constexpr uint64_t kFixedMagic = 0x0280028002800280;  // of an id from NCCL_COMM_ID (NCCL's bootstrap.cc)
+
+// FNV-1a.
+uint64_t hash(const void* data, size_t size) {
+  uint64_t value = 0xcbf29ce484222325;
+  for (size_t i = 0; i < size; ++i) value = (value ^ static_cast<const uint8_t*>(data)[i]) * 0x100000001b3;
+  return value;
+}
+
+uint64_t child_id(Comm& parent, uint64_t way, int color) {
+  const uint64_t parts[] = {parent.id, way, ++parent.children[way], static_cast<uint64_t>(color)};
+  return hash(parts, sizeof parts);
+}
+
+// Whether new communicators get handles of ours. If not, the job gets NCCL's, runs as it would without us,
+// and can't be taken.
+bool adopts(Call& call, size_t comms) {
+  auto& refusals = call.self.refusals;
+  for (const auto& name : call.run(unknown_imports))
+    refusals.insert(name + ", which is unknown (see CWSNAP_NCCL_UNUSED)");
+  const bool reachable = call.run(start_control);
+  if (!reachable || !call.self.has_room(comms)) refusals.insert("a communicator that could not be tracked");
+  return refusals.empty();
+}
+
+// Returns null unless the job got a handle of ours.
+template <typename Function>
+Comm* make(Call& call, uint64_t id, Handle* out, const void* config, Function function) {
+  if (!out || !adopts(call, 1)) {
+    call.result = call.run([&] { return function(out); });
+    return nullptr;
+  }
+  Comm *comm = call.self.add(), *parent = call.comm;
+  comm->id = id;
+  comm->parent = parent;
+  call.makes(comm);
+  *out = comm->handle;  // as early as NCCL does it, so that another thread can abort
+  Context context = nullptr;
+  call.result = call.run([&] {
+    const Result result = function(&comm->real.value);
+    cuda::find();
+    context = cuda::current();
+    return result;
+  });
+  comm->context = parent ? parent->context : context;
+  if (accepted(call.result)) {
+    comm->config = config ? std::make_shared<Config>(config) : parent ? parent->config : nullptr;
+    if (comm->config && !comm->config->complete()) comm->refusals["an unknown field of ncclConfig_t"] = 1;
+    return comm;
+  }
+  // Many jobs just forget a communicator that could not be made. What is left of it is theirs to abort.
+  *out = comm->gone ? nullptr : comm->real.get();
+  call.self.drop(comm);
+  return nullptr;
+}
+
+template <typename Function>
+Result init(const UniqueId* id, Handle* out, const void* config, Function function) {
+  if (inside_nccl || !id) return function(out);
+  verbs::offer();
+  Call call(nullptr, Call::uncounted);
+  Comm* comm = make(call, hash(id, sizeof *id), out, config, function);
+  // Then all ids are equal, and none has a root before it is used. The variable may come from nccl.conf.
+  if (comm && (getenv("NCCL_COMM_ID") || !memcmp(id, &kFixedMagic, sizeof kFixedMagic)))
+    comm->refusals["NCCL_COMM_ID"] = 1;
+  return call.result;
+}
+
+}  // namespace
+
+CW_EXPORT Result ncclCommInitRank(Handle* out, int size, UniqueId id, int rank) {
+  return init(&id, out, nullptr, [&](Handle* to) { return REAL(ncclCommInitRank)(to, size, id, rank); });
+}
+
+CW_EXPORT Result ncclCommInitRankConfig(Handle* out, int size, UniqueId id, int rank, void* config) {
+  return init(&id, out, config,
+              [&](Handle* to) { return REAL(ncclCommInitRankConfig)(to, size, id, rank, config); });
+}
+
+CW_EXPORT Result ncclCommInitRankScalable(Handle* out, int size, int rank, int count, UniqueId* ids,
+                                          void* config) {
+  return init(count > 0 ? ids : nullptr, out, config,
+              [&](Handle* to) { return REAL(ncclCommInitRankScalable)(to, size, rank, count, ids, config); });
+}
+
+CW_EXPORT Result ncclCommInitAll(Handle* out, int count, const int* devices) {
+  const auto function = [&] { return REAL(ncclCommInitAll)(out, count, devices); };
+  if (inside_nccl) return function();
+  verbs::offer();
+  Call call(nullptr, Call::uncounted);
+  std::vector<Context> contexts;
+  call.result = call.run([&] {
+    const Result result = function();
+    cuda::find();
+    for (int i = 0; accepted(result) && i < count; ++i)
+      contexts.push_back(cuda::primary(devices ? devices[i] : i));
+    return result;
+  });
+  if (contexts.empty() || !adopts(call, count)) return call.result;
+  const uint64_t id = random_number();
+  for (int i = 0; i < count; ++i) {
+    Comm* comm = call.self.add();
+    comm->id = id;
+    comm->context = contexts[i];
+    comm->real.swap(out[i]);
+    if (getenv("NCCL_COMM_ID")) comm->refusals["NCCL_COMM_ID"] = 1;
+    out[i] = comm->handle;
+    call.makes(comm);
+  }
+  return call.result;
+}
+
+CW_EXPORT Result ncclCommSplit(Handle parent, int color, int key, Handle* out, void* config) {
+  const auto function = [&](Handle* to) { return REAL(ncclCommSplit)(parent, color, key, to, config); };
+  if (!is_ours(parent)) return function(out);
+  Call call(parent, Call::counted);
+  if (call.result) return call.result;
+  parent = call.real;
+  call.count(call.comm->calls);
+  const uint64_t id = child_id(*call.comm, 0, color);
+  if (color == kNoColor) return call.result = call.run([&] { return function(out); });
+  make(call, id, out, config, function);
+  return call.result;
+}
+
+// Not counted, because the excluded ranks don't call it.
+CW_EXPORT Result ncclCommShrink(Handle parent, int* excluded, int count, Handle* out, void* config,
+                                int flags) {
+  const auto function = [&](Handle* to) {
+    return REAL(ncclCommShrink)(parent, excluded, count, to, config, flags);
+  };
+  if (!is_ours(parent)) return function(out);
+  Call call(parent, Call::uncounted);
+  if (call.result) return call.result;
+  parent = call.real;
+  std::vector<int> sorted(excluded, excluded && count > 0 ? excluded + count : excluded);
+  std::sort(sorted.begin(), sorted.end());
+  make(call, child_id(*call.comm, hash(sorted.data(), sorted.size() * sizeof(int)), 0), out, config, function);
+  return call.result;
+}
+
+// Old and new ranks pass nothing in common from which they could derive one id.
+CW_EXPORT Result ncclCommGrow(Handle parent, int size, const UniqueId* id, int rank, Handle* out,
+                              void* config) {
+  const auto function = [&](Handle* to) { return REAL(ncclCommGrow)(parent, size, id, rank, to, config); };
+  if (inside_nccl || (parent && !is_ours(parent))) return function(out);
+  verbs::offer();
+  Call call(parent, Call::uncounted);
+  if (call.result) return call.result;
+  parent = call.real;
+  if (Comm* comm = make(call, random_number(), out, config, function)) comm->refusals[__func__] = 1;
+  return call.result;
+}
+
+CW_EXPORT Result ncclCommFinalize(Handle handle) {
+  auto& real = REAL(ncclCommFinalize);
+  if (!is_ours(handle)) return real(handle);
+  Call call(handle, Call::counted);
+  if (call.result) return call.result;
+  call.count(call.comm->calls);
+  call.result = call.run([&] { return real(call.real); });
+  call.comm->finalized |= accepted(call.result);
+  return call.result;
+}
+
+CW_EXPORT Result ncclCommDestroy(Handle handle) {
+  auto& real = REAL(ncclCommDestroy);
+  if (!is_ours(handle)) return real(handle);
+  Call call(handle, Call::counted);
+  if (!call.comm || call.comm->leaving) return call.result;
+  call.count(call.comm->calls);
+  call.comm->leaving = true;
+  call.result = call.real ? call.run([&] { return real(call.real); }) : kSuccess;
+  call.comm->leaving = accepted(call.result);  // otherwise the job may still abort it
+  if (call.comm->leaving) call.destroys();
+  return call.result;
+}
+
+// Never waits. Once armed we stay in the take, because peers may be down and need us to come up.
+CW_EXPORT Result ncclCommAbort(Handle handle) {
+  auto& real = REAL(ncclCommAbort);
+  if (!is_ours(handle)) return real(handle);
+  Access access;
+  Process& self = access.self;
+  Comm* comm = self.find(handle);
+  if (!comm) return kInvalidArgument;
+  handle = comm->real.get() ? comm->real.get() : std::exchange(comm->old, nullptr);
+  self.drop(comm);
+  if (self.state != State::running && self.state != State::lost) self.why = "the job called ncclCommAbort";
+  if (self.state == State::frozen) self.enter(State::running);
+  if (!handle) return kSuccess;
+  ++self.units;
+  const Result result = access.run([&] { return real(handle); });
+  --self.units;
+  return result;
+}
+
+}  // namespace cwsnap

@@ -1,0 +1,121 @@
+// What we know about this process's communicators, and where it stands in a take. One mutex guards it all.
+#pragma once
+
+#include <condition_variable>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <set>
+#include <tuple>
+#include <utility>
+
+#include "config.h"
+#include "real.h"
+
+namespace cwsnap {
+
+using Lock = std::unique_lock<std::mutex>;
+
+// Where NCCL puts a new communicator, perhaps later and from another thread.
+struct Slot {
+  Handle value = nullptr;
+  Handle get() const { return __atomic_load_n(&value, __ATOMIC_ACQUIRE); }
+  Handle swap(Handle next) { return __atomic_exchange_n(&value, next, __ATOMIC_ACQ_REL); }
+};
+
+struct Registration {
+  void* buffer;
+  size_t size;
+  void* real;
+};
+
+struct PreMulSum {
+  void* on_device;  // or null, and the scalar is `value`
+  uint64_t value;
+  int type, residence, real;
+};
+
+// One rank of a communicator. Never freed: NCCL or a stuck thread may still write to it.
+struct Comm {
+  Handle handle = nullptr;  // the job's
+  Slot real;                // empty while down
+  Handle old = nullptr;     // set aside to be destroyed; whoever clears this must do so
+  uint64_t id = 0;
+  int rank = 0, size = 0, device = 0;
+  Context context = nullptr;
+  std::shared_ptr<Config> config;
+  Comm* parent = nullptr;
+  std::map<uint64_t, uint64_t> children;  // how many were made in each way
+
+  bool making = true;  // the call or group that makes it has not returned
+  bool ready = false;  // rank, size and device are known
+  bool finalized = false, leaving = false, gone = false, lost = false;
+
+  uint64_t calls = 0;
+  std::map<int, uint64_t> sent, received;  // by peer
+  std::map<uintptr_t, Registration> registrations;
+  std::map<int, PreMulSum> ops;
+  std::map<std::string, int> refusals;  // how often each is in force
+  std::optional<UniqueId> fresh;
+
+  // As ncclCommGetAsyncError, in every state. Notices when the communicator has become ready.
+  Result poll();
+};
+
+// The ranks that this process has of one communicator, and the id with which they come up.
+struct Armed {
+  std::vector<Comm*> ranks;
+  UniqueId id;
+};
+
+// Communicator, sender, receiver.
+using Key = std::tuple<uint64_t, int, int>;
+using Counts = std::map<Key, uint64_t>;
+constexpr int kCollective = -1;
+
+enum class State { running, frozen, armed, going_down, down, going_up, lost };
+
+// What a thread's open unit has done. It is settled when the unit closes.
+struct Effect {
+  const void* thread;
+  Comm* comm;
+  enum { counted, made, destroyed } kind;
+  uint64_t* counter;
+};
+
+struct Process {
+  std::mutex mutex;
+  std::condition_variable changed;
+  State state = State::running;
+  std::string why;
+  std::vector<Comm*> all, living;
+  std::set<std::string> refusals;  // for good
+
+  int units = 0, visitors = 0;  // see gate.h
+  std::vector<Effect> effects;
+  uintptr_t last_registration = 0;
+
+  Counts targets;
+  std::vector<Armed> plan;
+  int64_t up_ms = 0;
+  bool preparing = false, wants_up = false, verbs_closed = false;
+  // A loss is kept from the job while the lease lasts: it would exit before its snapshot is stored.
+  bool loss_told = false;
+
+  bool has_room(size_t comms);
+  Comm* add();
+  Comm* find(Handle ours) const;  // null once it is gone
+  void drop(Comm*);
+  void enter(State);
+  Counts counts() const;  // the largest among our ranks
+  bool behind(const Counts&) const;
+  bool busy();
+  std::set<std::string> all_refusals();
+};
+
+Process& process();
+void forget_process();  // in a forked child
+bool is_ours(Handle);
+
+}  // namespace cwsnap

@@ -1,0 +1,73 @@
+// The libraries under us: NCCL, the CUDA driver, our verbs library. We use only what the job has loaded.
+#pragma once
+
+#include <atomic>
+#include <string>
+#include <type_traits>
+#include <vector>
+
+#include "abi.h"
+
+namespace cwsnap {
+
+// NCCL calls its own exports through the PLT, and so reaches ours. Those calls must pass untouched.
+inline thread_local int inside_nccl = 0;
+
+void* nccl_symbol(const char* name);
+bool is_nccl_code(const void* address);
+
+// Functions of NCCL that loaded code links, that we don't wrap, and that may take a communicator.
+std::vector<std::string> unknown_imports();
+
+template <typename Signature>
+class Real;
+
+template <typename Returned, typename... Arguments>
+class Real<Returned(Arguments...)> {
+ public:
+  explicit constexpr Real(const char* name) : name_(name) {}
+
+  Returned operator()(Arguments... arguments) {
+    void* function = function_;
+    if (!function) function_ = function = nccl_symbol(name_);
+    if (!function) {
+      if constexpr (std::is_same_v<Returned, Result>) return kInvalidUsage;
+      return {};
+    }
+    ++inside_nccl;
+    const Returned returned = reinterpret_cast<Returned (*)(Arguments...)>(function)(arguments...);
+    --inside_nccl;
+    return returned;
+  }
+
+ private:
+  const char* name_;
+  std::atomic<void*> function_{nullptr};
+};
+
+// NCCL's own function of this name.
+#define REAL(name)                                \
+  ([]() -> auto& {                                \
+    static Real<decltype(name)> function(#name);  \
+    return function;                              \
+  }())
+
+namespace cuda {
+void find();  // once NCCL has loaded the driver
+Context current();
+Context primary(int device);
+void use(Context);
+int synchronize(Context);  // a CUresult
+bool capturing(Stream);
+}  // namespace cuda
+
+namespace verbs {
+// Lets libcwverbs.so turn InfiniBand on, if this NCCL is certain to use it. Call it before each init.
+void offer();
+bool in_use();
+// These return why they failed, or nothing.
+std::string down();
+std::string up();
+}  // namespace verbs
+
+}  // namespace cwsnap

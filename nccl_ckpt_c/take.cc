@@ -1,0 +1,274 @@
+// One thread leads each step. The calls that wait for peers run on yet another, which it can leave behind.
+#include "take.h"
+
+#include <cstdio>
+
+#include "addresses.h"
+#include "threads.h"
+
+namespace cwsnap {
+namespace {
+
+using Plan = std::vector<Armed>;
+using Done = std::shared_ptr<std::atomic<bool>>;
+
+constexpr int64_t kLongestGraceMs = 2000;
+
+void nap() { usleep(1000); }
+
+template <typename Function>
+auto locked(Function function) {
+  const Lock lock(process().mutex);
+  return function();
+}
+
+std::string failure(const char* call, int result) {
+  return std::string(call) + " failed with error " + std::to_string(result);
+}
+
+void note(const std::string& why) {
+  if (!why.empty()) locked([&] { process().why = why; });
+}
+
+Done in_background(const std::function<void()>& work) {
+  const auto done = std::make_shared<std::atomic<bool>>(false);
+  const auto all = [=] {
+    work();
+    *done = true;
+  };
+  if (!spawn(all)) all();
+  return done;
+}
+
+bool await(const Done& done, int64_t ms) {
+  for (Patience patience(ms); !*done && !patience.over();) nap();
+  return *done;
+}
+
+// Waits for the last call on a communicator, which may be non-blocking.
+Result settle(Handle real, Patience& patience) {
+  for (Result state = kSuccess;; nap()) {
+    if (const Result failed = REAL(ncclCommGetAsyncError)(real, &state)) return failed;
+    if (state != kInProgress) return state;
+    if (patience.over()) return kTimeout;
+  }
+}
+
+// Several ranks of one communicator wait for each other, so one thread must call them in a group.
+template <typename Function>
+Result for_ranks(const Armed& armed, Function function) {
+  const bool several = armed.ranks.size() > 1;
+  if (const Result failed = several ? REAL(ncclGroupStart)() : kSuccess) return failed;
+  Result result = kSuccess;
+  for (size_t i = 0; i < armed.ranks.size() && accepted(result); ++i) {
+    cuda::use(armed.ranks[i]->context);
+    result = function(i);
+  }
+  const Result ended = several ? REAL(ncclGroupEnd)() : kSuccess;
+  return !accepted(result) ? result : accepted(ended) ? kSuccess : ended;
+}
+
+void synchronize(const Plan& plan) {
+  std::set<Context> seen;
+  for (const Armed& armed : plan)
+    for (const Comm* comm : armed.ranks)
+      if (seen.insert(comm->context).second)
+        if (const int failed = cuda::synchronize(comm->context)) note(failure("cuCtxSynchronize", failed));
+}
+
+void destroy(const Armed& armed, int64_t limit_ms) {
+  std::vector<Handle> olds;
+  std::vector<bool> unfinished;
+  locked([&] {
+    for (Comm* comm : armed.ranks) {
+      olds.push_back(std::exchange(comm->old, nullptr));
+      unfinished.push_back(olds.back() && !comm->finalized);
+    }
+  });
+  Result result =
+      for_ranks(armed, [&](size_t i) { return unfinished[i] ? REAL(ncclCommFinalize)(olds[i]) : kSuccess; });
+  Patience patience(limit_ms);
+  for (const Handle old : olds)
+    if (old && !result) result = settle(old, patience);
+  if (result) note(failure("ncclCommFinalize", result));
+  for (const Handle old : olds) {
+    if (!old) continue;
+    if (!result) {
+      const Result destroyed = REAL(ncclCommDestroy)(old);
+      if (accepted(destroyed)) continue;
+      note(failure("ncclCommDestroy", destroyed));
+    }
+    REAL(ncclCommAbort)(old);
+  }
+}
+
+Done tear_down(Process& self, const Plan& plan) {
+  Lock lock(self.mutex);
+  for (const Armed& armed : plan)
+    for (Comm* comm : armed.ranks)
+      if (!comm->gone) comm->old = comm->real.swap(nullptr);
+  self.changed.wait(lock, [&] { return !self.visitors; });
+  lock.unlock();
+  return in_background([plan, limit = self.up_ms] {
+    synchronize(plan);
+    for (const Armed& armed : plan) destroy(armed, limit);
+  });
+}
+
+// Makes a communicator anew, and adds its ranks to `made`.
+Result create(const Armed& armed, int64_t limit_ms, std::map<Comm*, Handle>& made) {
+  const auto slots = std::make_shared<std::vector<Slot>>(armed.ranks.size());
+  const auto returned = std::make_shared<Result>();
+  addresses::seek_root(&armed.id);
+  const Done done = in_background([=] {
+    *returned = for_ranks(armed, [&](size_t i) {
+      const Comm& comm = *armed.ranks[i];
+      Handle* to = &(*slots)[i].value;
+      if (!comm.config) return REAL(ncclCommInitRank)(to, comm.size, armed.id, comm.rank);
+      return REAL(ncclCommInitRankConfig)(to, comm.size, armed.id, comm.rank, comm.config->data());
+    });
+  });
+  Result result = await(done, limit_ms) ? *returned : kTimeout;
+  Patience patience(limit_ms);
+  for (const Slot& slot : *slots)
+    if (!result) result = settle(slot.get(), patience);
+  addresses::seek_root(nullptr);
+  for (size_t i = 0; i < slots->size() && !result; ++i) made[armed.ranks[i]] = (*slots)[i].get();
+  if (!result) return result;
+  // NCCL publishes a handle before it waits for peers. An abort ends that wait, which would spin for ever,
+  // and frees nothing at that stage (commReclaim in its init.cc).
+  const auto abandon = [=] {
+    for (const Slot& slot : *slots) {
+      while (!slot.get() && !*done) usleep(100'000);
+      if (slot.get()) REAL(ncclCommAbort)(slot.get());
+    }
+  };
+  await(in_background(abandon), std::min(limit_ms, kLongestGraceMs));
+  return result;
+}
+
+// Puts a new communicator behind the job's handle. Needs the mutex.
+Result install(Comm& comm, Handle real) {
+  cuda::use(comm.context);
+  for (auto& [number, op] : comm.ops) {
+    void* scalar = op.on_device ? op.on_device : &op.value;
+    if (const Result failed = REAL(ncclRedOpCreatePreMulSum)(&op.real, scalar, op.type, op.residence, real))
+      return failed;
+  }
+  for (auto& [number, one] : comm.registrations)  // they only make it faster
+    if (REAL(ncclCommRegister)(real, one.buffer, one.size, &one.real)) one.real = nullptr;
+  comm.finalized = false;
+  comm.real.swap(real);
+  return kSuccess;
+}
+
+void conclude(Process& self, const std::map<Comm*, Handle>& made, std::string why) {
+  std::vector<Handle> unwanted;
+  Lock lock(self.mutex);
+  for (const auto& [comm, real] : made) {
+    const Result failed = comm->gone ? kSuccess : install(*comm, real);
+    if (failed) why = failure("ncclRedOpCreatePreMulSum", failed);
+    if (failed || comm->gone) unwanted.push_back(real);
+  }
+  const auto& living = self.living;
+  const bool lost = std::any_of(living.begin(), living.end(), [](Comm* comm) { return !comm->real.get(); });
+  if (!why.empty()) self.why = why;
+  if (lost) dprintf(STDERR_FILENO, "cw-snapshot: NCCL's communicators are lost: %s\n", why.c_str());
+  self.enter(lost ? State::lost : State::running);
+  if (unwanted.empty()) return;
+  ++self.units;
+  lock.unlock();
+  for (const Handle real : unwanted) REAL(ncclCommAbort)(real);
+  lock.lock();
+  --self.units;
+}
+
+// Without `teardown` the old communicators are still there, and each stays unless its successor can be made.
+// All ranks of a communicator see the same outcome, even if they share no other.
+void come_up(Process& self, Done teardown) {
+  std::string why = std::exchange(self.verbs_closed, false) ? verbs::up() : "";
+  std::map<Comm*, Handle> made;
+  Plan renewed;
+  // One that the job has aborted meanwhile is made too, or its other ranks would wait for us in vain.
+  for (const Armed& armed : self.plan) {
+    if (!why.empty()) break;
+    const Result failed = create(armed, self.up_ms, made);
+    if (!failed) renewed.push_back(armed);
+    if (!failed || locked([&] { return armed.ranks[0]->gone; })) continue;
+    why = failed == kTimeout ? "not all ranks came to ncclCommInitRank in " + std::to_string(self.up_ms) + " ms"
+                             : failure("ncclCommInitRank", failed);
+  }
+  if (!teardown) teardown = tear_down(self, renewed);
+  if (!renewed.empty() && !await(teardown, self.up_ms)) {
+    const Lock lock(self.mutex);
+    self.refusals.insert(self.why = "a communicator that could not be destroyed");
+  }
+  conclude(self, made, why);
+}
+
+void lead_down(Process& self) {
+  const Done done = tear_down(self, self.plan);
+  const auto wants_up = [&] { return locked([&] { return self.wants_up; }); };
+  while (!*done && !wants_up()) nap();
+  // Destroying may wait for a peer that never heard `down`. That one makes its new communicators first.
+  await(done, std::min(self.up_ms / 4, kLongestGraceMs));
+  if (!wants_up()) {
+    self.verbs_closed = true;
+    note(verbs::down());
+  }
+  Lock lock(self.mutex);
+  if (!self.wants_up) return self.enter(State::down);
+  self.enter(State::going_up);
+  lock.unlock();
+  come_up(self, done);
+}
+
+void make_ids(Process& self) {
+  Lock lock(self.mutex);
+  for (Comm* comm : std::vector(self.living)) {
+    if (self.state != State::frozen || !comm->ready || comm->rank || comm->fresh) continue;
+    UniqueId id{};
+    lock.unlock();
+    const Result failed = REAL(ncclGetUniqueId)(&id);
+    lock.lock();
+    if (failed)
+      self.why = failure("ncclGetUniqueId", failed);
+    else
+      comm->fresh = id;
+  }
+  self.preparing = false;
+}
+
+}  // namespace
+
+bool prepare(Process& self) {
+  if (!self.preparing) self.preparing = spawn([&self] { make_ids(self); });
+  return self.preparing;
+}
+
+bool go_down(Process& self) {
+  if (!spawn([&self] { lead_down(self); })) return false;
+  self.wants_up = false;
+  self.enter(State::going_down);
+  return true;
+}
+
+bool resume(Process& self, bool unbidden) {
+  if (self.state == State::frozen) self.enter(State::running);
+  if (self.state == State::lost && unbidden) {
+    for (Comm* comm : self.living) comm->lost = true;
+    self.loss_told = true;
+    self.changed.notify_all();
+  }
+  if (self.state == State::going_down) self.wants_up = true;
+  if (self.state != State::armed && self.state != State::down) return true;
+  const Done teardown = self.state == State::down ? std::make_shared<std::atomic<bool>>(true) : nullptr;
+  const bool started = spawn([&self, teardown, unbidden] {
+    if (teardown && unbidden) synchronize(self.plan);  // blocks while the driver's lock is held
+    come_up(self, teardown);
+  });
+  if (started) self.enter(State::going_up);
+  return started;
+}
+
+}  // namespace cwsnap

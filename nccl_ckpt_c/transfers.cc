@@ -1,0 +1,109 @@
+// The calls that move data. Each wrapper has its arguments translated in place, then passes them on.
+#include "gate.h"
+
+namespace cwsnap {
+namespace {
+
+template <typename Prepare, typename Function>
+Result transfer(Handle& handle, Stream stream, Prepare prepare, Function function) {
+  if (!is_ours(handle)) return function();
+  const bool captured = cuda::capturing(stream);
+  Call call(handle, captured ? Call::uncounted : Call::counted);
+  if (call.result) return call.result;
+  // The graph points into the communicator, and we see neither its launches nor its end.
+  if (captured) call.comm->refusals["NCCL calls in a CUDA graph"] = 1;
+  handle = call.real;
+  prepare(call);
+  return call.result = call.run(function);
+}
+
+template <typename Function>
+Result collective(Handle& handle, Stream stream, Function function) {
+  return transfer(handle, stream, [](Call& call) { call.count(call.comm->calls); }, function);
+}
+
+template <typename Function>
+Result reduction(Handle& handle, Stream stream, int& op, Function function) {
+  const auto prepare = [&](Call& call) {
+    call.count(call.comm->calls);
+    if (const auto own = call.comm->ops.find(op); own != call.comm->ops.end()) op = own->second.real;
+  };
+  return transfer(handle, stream, prepare, function);
+}
+
+template <typename Function>
+Result directed(Handle& handle, Stream stream, decltype(&Comm::sent) counts, int peer, Function function) {
+  const auto prepare = [&](Call& call) {
+    if (peer >= 0 && peer < call.comm->size) call.count((call.comm->*counts)[peer]);
+  };
+  return transfer(handle, stream, prepare, function);
+}
+
+}  // namespace
+
+CW_EXPORT Result ncclAllReduce(const void* in, void* out, size_t count, int type, int op, Handle comm,
+                               Stream stream) {
+  return reduction(comm, stream, op, [&] {
+    return REAL(ncclAllReduce)(in, out, count, type, op, comm, stream);
+  });
+}
+
+CW_EXPORT Result ncclReduceScatter(const void* in, void* out, size_t count, int type, int op, Handle comm,
+                                   Stream stream) {
+  return reduction(comm, stream, op, [&] {
+    return REAL(ncclReduceScatter)(in, out, count, type, op, comm, stream);
+  });
+}
+
+CW_EXPORT Result ncclReduce(const void* in, void* out, size_t count, int type, int op, int root, Handle comm,
+                            Stream stream) {
+  return reduction(comm, stream, op, [&] {
+    return REAL(ncclReduce)(in, out, count, type, op, root, comm, stream);
+  });
+}
+
+CW_EXPORT Result ncclAllGather(const void* in, void* out, size_t count, int type, Handle comm,
+                               Stream stream) {
+  return collective(comm, stream, [&] { return REAL(ncclAllGather)(in, out, count, type, comm, stream); });
+}
+
+CW_EXPORT Result ncclAlltoAll(const void* in, void* out, size_t count, int type, Handle comm, Stream stream) {
+  return collective(comm, stream, [&] { return REAL(ncclAlltoAll)(in, out, count, type, comm, stream); });
+}
+
+CW_EXPORT Result ncclBroadcast(const void* in, void* out, size_t count, int type, int root, Handle comm,
+                               Stream stream) {
+  return collective(comm, stream, [&] {
+    return REAL(ncclBroadcast)(in, out, count, type, root, comm, stream);
+  });
+}
+
+CW_EXPORT Result ncclGather(const void* in, void* out, size_t count, int type, int root, Handle comm,
+                            Stream stream) {
+  return collective(comm, stream, [&] { return REAL(ncclGather)(in, out, count, type, root, comm, stream); });
+}
+
+CW_EXPORT Result ncclScatter(const void* in, void* out, size_t count, int type, int root, Handle comm,
+                             Stream stream) {
+  return collective(comm, stream, [&] {
+    return REAL(ncclScatter)(in, out, count, type, root, comm, stream);
+  });
+}
+
+CW_EXPORT Result ncclBcast(void* buffer, size_t count, int type, int root, Handle comm, Stream stream) {
+  return collective(comm, stream, [&] { return REAL(ncclBcast)(buffer, count, type, root, comm, stream); });
+}
+
+CW_EXPORT Result ncclSend(const void* in, size_t count, int type, int peer, Handle comm, Stream stream) {
+  return directed(comm, stream, &Comm::sent, peer, [&] {
+    return REAL(ncclSend)(in, count, type, peer, comm, stream);
+  });
+}
+
+CW_EXPORT Result ncclRecv(void* out, size_t count, int type, int peer, Handle comm, Stream stream) {
+  return directed(comm, stream, &Comm::received, peer, [&] {
+    return REAL(ncclRecv)(out, count, type, peer, comm, stream);
+  });
+}
+
+}  // namespace cwsnap
