@@ -16,8 +16,9 @@ NEEDED = {
     "NCCL_CUMEM_HOST_ENABLE": "0",
     # Its threads and connections outlive the communicators.
     "NCCL_RAS_ENABLE": "0",
-    # So do open InfiniBand devices, which criu can't dump.
-    "NCCL_IB_DISABLE": "1",
+    # So do open InfiniBand devices, which criu can't dump. NCCL reads 1; the zero allows libcwverbs.so to
+    # turn InfiniBand on again, which it must not do against a 1 in the job's own script.
+    "NCCL_IB_DISABLE": "01",
     # It kills a process that seems to hang for 8 minutes; a take or the time until a restore may be longer.
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     # A take finds communicators that bypass libcwnccl.so by their threads' names.

@@ -1,0 +1,29 @@
+"""How a node adds its libraries to a GPU job's environment."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.coordinator.lead.cluster_jobs import _start_request
+from cw_snapshot.coordinator.node.start import StartRequest
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, with_libraries
+
+
+def test_the_node_names_the_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    wanted = StartRequest("llama", ["train"], {}, gpu=True)
+    record = ClusterJob("llama", 0, ["n1"], ["train"], "")
+    preloads = {"LD_PRELOAD": "/old/libcwnccl.so:libnccl.so.2 libjemalloc.so"}
+    sent = _start_request(wanted, record, 0, "10.0.0.1", "eth0", preloads).environment
+    assert WANTS_LIBRARIES in sent
+
+    for name in ("cw-init", "libcwnccl.so"):
+        (tmp_path / name).touch()
+    monkeypatch.setenv("CW_SNAPSHOT_NATIVE_DIR", str(tmp_path))
+    job = with_libraries(sent)
+    assert job["LD_PRELOAD"] == f"{tmp_path}/libcwnccl.so:libnccl.so.2:libjemalloc.so"
+    assert job["VLLM_NCCL_SO_PATH"] == f"{tmp_path}/libcwnccl-named.so"
+    assert WANTS_LIBRARIES not in job
+    assert with_libraries({"VLLM_NCCL_SO_PATH": "mine"})["VLLM_NCCL_SO_PATH"] == "mine"

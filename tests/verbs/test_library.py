@@ -1,0 +1,132 @@
+"""libcwverbs.so between a program that behaves like NCCL and a fake libibverbs."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.snapshot.gpu.environment import NEEDED
+from cw_snapshot.snapshot.native import program
+from tests.build import compile_c
+from tests.verbs import HERE, build_job
+
+ROUND = "connect write destroy"
+Job = Callable[..., list[str]]
+
+
+@pytest.fixture(scope="module")
+def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("verbs")
+    build_job(folder)
+    options = ("-shared", "-fPIC", "-Wno-unused-parameter", f"-Wl,--version-script={HERE / 'fake.map'}")
+    shutil.copy(compile_c([HERE / "fake.c"], folder / "libibverbs.so.1", *options), folder / "libmlx5.so.1")
+    (folder / "libmlx5.so").symlink_to("libmlx5.so.1")
+    (folder / "class/infiniband_verbs/uverbs0").mkdir(parents=True)
+    return folder
+
+
+@pytest.fixture
+def job(built: Path, tmp_path: Path) -> Job:
+    """Runs steps in the environment of `run --gpu`; returns the lines of stdout, then of stderr."""
+
+    def run(steps: str, variables: str = "") -> list[str]:
+        paths = {"LD_LIBRARY_PATH": f"{built}:{tmp_path}", "SYSFS_PATH": str(built), "HOME": str(tmp_path)}
+        done = subprocess.run(
+            [built / "job", program("libcwverbs.so"), *steps.split()],
+            env=NEEDED | paths | dict(word.split("=") for word in variables.split()),
+            cwd=tmp_path,
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=60,
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        return (done.stdout + done.stderr).splitlines()
+
+    return run
+
+
+@pytest.mark.parametrize("fabric", ["", "GRH=1", "ROUTED=1", "LINK=2"])
+def test_connects_after_every_move(job: Job, fabric: str) -> None:
+    hosts = ["", "HOST=2 LID0=301 LID1=300", "HOST=3 LID0=40000 REVERSED=1", "HOST=1 LID0=300 LID1=301"]
+    moves = " ".join(f"event event down down closed {host} up up {ROUND}" for host in hosts)
+    assert job(f"open {ROUND} {moves}", fabric) == ["on with us", *(f"round {n}" for n in range(1, 6))]
+
+
+def test_event_threads_never_keep_a_device_open(job: Job) -> None:
+    assert job("open " + "down closed up " * 200 + ROUND)[1:] == ["round 1"]
+
+
+def test_a_forked_worker_holds_no_device(job: Job) -> None:
+    assert job("open connect fork write destroy down fork")[1:] == ["round 1"]
+
+
+def test_mlx5_gets_real_contexts_and_missing_features_stay_missing(job: Job) -> None:
+    assert job("open features mlx5 down mlx5 up mlx5")[1:] == ["mlx5 0", "mlx5 19", "mlx5 0"]
+
+
+def test_a_device_in_use_stays_open(job: Job) -> None:
+    _, refusal, after = job("open connect down up write destroy down closed")
+    assert refusal.startswith("down: RDMA device mlx5_1 still has 2 ")
+    assert after == "round 1"
+
+
+@pytest.mark.parametrize(
+    ("wrong", "right", "why"),
+    [
+        ("DEVICES=1", "DEVICES=2", "no RDMA device mlx5_1"),
+        ("ERRNO=13", "ERRNO=0", "mlx5_1 can't be opened: Permission denied"),
+        ("STATE=1", "STATE=4", "port 1 of RDMA device mlx5_1 is not active"),
+        ("LINK=2", "LINK=1", "another link layer"),
+        ("MTU=3", "MTU=5", "smaller MTU"),
+        ("PREFIX=9 LID0=5", "LID0=300", "subnet prefix"),
+    ],
+)
+def test_a_host_that_does_not_fit(job: Job, wrong: str, right: str, why: str) -> None:
+    _, refusal, after = job(f"open down HOST=2 {wrong} up {right} up {ROUND}")
+    assert why in refusal
+    assert after == "round 1"
+
+
+def test_a_dead_port_does_not_fail_a_take(job: Job) -> None:
+    assert job("open STATE=1 down up") == ["on with us"]
+
+
+@pytest.mark.parametrize(
+    ("variables", "verdict", "why"),
+    [
+        ("NCCL_IB_DISABLE=0", "on with us", ""),
+        ("NCCL_IB_DISABLE=1", "off without us", ""),
+        ("SYSFS_PATH=/nowhere", "off without us", ""),
+        ("VERSION=23004", "off without us", "needs NCCL 2.30.7"),
+        ("VERSION=22907 NCCL_IB_DISABLE=00", "off without us", "stays off"),
+        ("VERSION=22907 NCCL_IB_DISABLE=0", "on without us", "no snapshot is possible"),
+        ("NCCL_NET_PLUGIN=cwsnap", "off without us", "net plugin"),
+        ("NCCL_GIN_PLUGIN=other", "off without us", "GIN or RMA plugin"),
+        ("NCCL_GIN_TYPE=3", "off without us", "NCCL_GIN_TYPE"),
+        ("NCCL_IBVERBS_LIB=libother.so", "off without us", "another library"),
+        ("LD_PRELOAD=libibverbs.so.1", "off without us", "linked against"),
+    ],
+)
+def test_infiniband_is_on_only_where_it_is_certain(job: Job, variables: str, verdict: str, why: str) -> None:
+    first, *said = job("", variables)
+    assert first == verdict
+    assert why in said[0] if why else not said
+
+
+def test_a_plugin_that_nccl_would_find_by_itself(job: Job, built: Path, tmp_path: Path) -> None:
+    shutil.copy(built / "libmlx5.so.1", tmp_path / "libnccl-net.so")
+    assert job("")[0] == "off without us"
+    assert job("", "NCCL_NET_PLUGIN=none") == ["on with us"]
+
+
+@pytest.mark.parametrize("line", ["NCCL_IB_DISABLE=1", "NCCL_NET_PLUGIN=sharp"])
+def test_nccls_configuration_file_counts(job: Job, tmp_path: Path, line: str) -> None:
+    (tmp_path / ".nccl.conf").write_text(f"#{line}\n")
+    assert job("") == ["on with us"]
+    (tmp_path / ".nccl.conf").write_text(f"{'x' * 9000}\n\n=\n{line}\r\n")
+    assert job("")[0] == "off without us"
