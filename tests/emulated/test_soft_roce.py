@@ -9,8 +9,7 @@ import pytest
 
 from cw_snapshot.snapshot.gpu.environment import NEEDED
 from cw_snapshot.snapshot.native import native_dir
-from tests.emulated import machine
-from tests.emulated.debian import KERNELS
+from tests.emulated import debian, machine
 from tests.verbs import build_job
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -54,7 +53,7 @@ wait_for_pause
 
 def test_a_restored_job_writes_over_a_new_device_with_a_new_address(tmp_path: Path) -> None:
     printed = machine.run(
-        KERNELS[f"{platform.machine()}-6.1"],
+        debian.KERNELS[f"{platform.machine()}-6.1"],
         f"export NCCL_IB_DISABLE={NEEDED['NCCL_IB_DISABLE']}{SCRIPT}",
         tmp_path / "console",
         modules=MODULES,

@@ -1,7 +1,8 @@
 /* Uses verbs as NCCL does: loads them by name, keeps its devices open with threads waiting for their events, reads
  * LIDs once and GIDs for each connection.
  *
- *   job LIBCWVERBS STEP...      the steps are in `step`; NAME=VALUE changes the environment */
+ *   job LIBCWVERBS STEP...      the steps are in `step`; NAME=VALUE changes the environment
+ *   job LIBNCCL STEP...         with libcwnccl.so preloaded, which loads libcwverbs.so */
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <dlfcn.h>
@@ -197,13 +198,24 @@ static void step(char *name)
 	}
 }
 
+/* Returns whether libcwverbs.so is in use afterwards. */
+static int init_communicator(void)
+{
+	struct id { char bytes[128]; } id;
+	int (*get_id)(struct id *) = dlsym(RTLD_DEFAULT, "ncclGetUniqueId");
+	int (*init)(void **, int, struct id, int) = dlsym(RTLD_DEFAULT, "ncclCommInitRank");
+	CHECK(get_id(&id) == 0 && init(&(void *){NULL}, 1, id, 0) == 0);
+	return getenv("NCCL_IBVERBS_LIB") != NULL;
+}
+
 int main(int argc, char **argv)
 {
 	setlinebuf(stdout);
 	sem_init(&events, 0, 0);
 	first_fds = count_fds();
-	int (*choose)(void *) = dlsym(dlopen(argv[1], RTLD_NOW), "cw_verbs_choose");
-	int chosen = choose(dlopen(NULL, RTLD_NOW));
+	void *library = dlopen(argv[1], RTLD_NOW | (strstr(argv[1], "libnccl") ? RTLD_GLOBAL : 0));
+	int (*choose)(void *) = dlsym(library, "cw_verbs_choose");
+	int chosen = choose ? choose(dlopen(NULL, RTLD_NOW)) : init_communicator();
 	printf("%s %s\n", atoi(getenv("NCCL_IB_DISABLE") ?: "0") ? "off" : "on", chosen ? "with us" : "without us");
 	for (int i = 2; i < argc; i++)
 		step(argv[i]);

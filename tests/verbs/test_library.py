@@ -6,12 +6,16 @@ import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from cw_snapshot.snapshot.gpu.environment import NEEDED
+from cw_snapshot.snapshot.gpu.environment import NEEDED, with_libraries
 from cw_snapshot.snapshot.native import program
+from cw_snapshot.snapshot.network import plugin_control
+from tests import fake_nccl
 from tests.build import compile_c
+from tests.engine import eventually
 from tests.verbs import HERE, build_job
 
 ROUND = "connect write destroy"
@@ -130,3 +134,32 @@ def test_nccls_configuration_file_counts(job: Job, tmp_path: Path, line: str) ->
     assert job("") == ["on with us"]
     (tmp_path / ".nccl.conf").write_text(f"{'x' * 9000}\n\n=\n{line}\r\n")
     assert job("")[0] == "off without us"
+
+
+def test_devices_go_down_and_up_with_the_communicators(built: Path, tmp_path: Path) -> None:
+    command = [built / "job", fake_nccl.build(tmp_path)["nccl"], "open", "pause", *ROUND.split()]
+    environment = with_libraries(NEEDED) | {"LD_LIBRARY_PATH": str(built), "SYSFS_PATH": str(built)}
+
+    def ask(line: str = "status") -> Any:
+        return plugin_control.ask(rank.pid, line, kind="nccl")
+
+    def holds_devices() -> bool:
+        return "/uverbs0" in Path(f"/proc/{rank.pid}/maps").read_text()
+
+    with subprocess.Popen(command, env=environment, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as rank:
+        try:
+            eventually("open devices", (tmp_path / "paused").exists)
+            assert holds_devices()
+            assert ask("freeze 600000")["verbs"]
+            ask("prepare")
+            eventually("a new id", lambda: ask()["comms"][0].get("fresh"))
+            ask("arm 60000 {id}={fresh}".format(**ask()["comms"][0]))
+            ask("down")
+            eventually("DOWN", lambda: ask()["state"] == "down")
+            assert not holds_devices()
+            ask("resume")
+            eventually("UP", lambda: ask()["state"] == "running")
+            (tmp_path / "paused").unlink()
+            assert rank.communicate(timeout=60)[0] == "on with us\nround 1\n"
+        finally:
+            rank.kill()
