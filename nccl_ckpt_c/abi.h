@@ -10,6 +10,7 @@ namespace cwsnap {
 
 enum Result : int {
   kSuccess = 0,
+  kCudaError = 1,
   kSystemError = 2,
   kInvalidArgument = 4,
   kInvalidUsage = 5,

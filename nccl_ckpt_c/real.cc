@@ -155,12 +155,10 @@ Context cuda::primary(int ordinal) {
   return context;
 }
 
-void cuda::use(Context context) {
-  if (context) call_driver("cuCtxSetCurrent", context);
-}
+int cuda::use(Context context) { return context ? call_driver("cuCtxSetCurrent", context) : 0; }
 
 int cuda::synchronize(Context context) {
-  use(context);
+  if (const int failed = use(context)) return failed;
   return call_driver("cuCtxSynchronize");
 }
 

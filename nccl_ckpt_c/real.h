@@ -56,8 +56,8 @@ namespace cuda {
 void find();  // once NCCL has loaded the driver
 Context current();
 Context primary(int device);
-void use(Context);
-int synchronize(Context);  // a CUresult
+int use(Context);  // these two return a CUresult
+int synchronize(Context);
 bool capturing(Stream);
 }  // namespace cuda
 

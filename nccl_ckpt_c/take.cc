@@ -60,10 +60,8 @@ Result for_ranks(const Armed& armed, Function function) {
   const bool several = armed.ranks.size() > 1;
   if (const Result failed = several ? REAL(ncclGroupStart)() : kSuccess) return failed;
   Result result = kSuccess;
-  for (size_t i = 0; i < armed.ranks.size() && accepted(result); ++i) {
-    cuda::use(armed.ranks[i]->context);
-    result = function(i);
-  }
+  for (size_t i = 0; i < armed.ranks.size() && accepted(result); ++i)
+    result = cuda::use(armed.ranks[i]->context) ? kCudaError : function(i);
   const Result ended = several ? REAL(ncclGroupEnd)() : kSuccess;
   return !accepted(result) ? result : accepted(ended) ? kSuccess : ended;
 }

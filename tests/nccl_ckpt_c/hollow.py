@@ -1,0 +1,15 @@
+"""Building hollow.c."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.build import compile_c
+
+
+def build(folder: Path) -> Path:
+    """One library that is both libnccl.so.2 and libcuda.so.1."""
+    options = ("-shared", "-fPIC", "-Wno-unused-parameter")
+    library = compile_c([Path(__file__).with_suffix(".c")], folder / "libnccl.so.2", *options)
+    (folder / "libcuda.so.1").symlink_to(library.name)
+    return library
