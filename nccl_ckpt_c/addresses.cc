@@ -87,7 +87,10 @@ void seek_root(const UniqueId* id) {
 
 CW_EXPORT int bind(int fd, const sockaddr* to, socklen_t size) noexcept {
   using namespace cwsnap::addresses;
-  return pass(next_bind, for_bind, __builtin_return_address(0), fd, to, size);
+  const int result = pass(next_bind, for_bind, __builtin_return_address(0), fd, to, size), on = 1;
+  // UP's connections linger in TIME_WAIT. Unless they inherit this option, they keep a restore off the port.
+  if (!result && making_root) setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
+  return result;
 }
 
 CW_EXPORT int connect(int fd, const sockaddr* to, socklen_t size) {

@@ -21,4 +21,7 @@ void move(const Moves&);
 // Only the root of the communicator being made is translated: its old address may be another node's now.
 void seek_root(const UniqueId* or_null);
 
+// Set while this thread makes a unique id, whose listener will be in the snapshot.
+inline thread_local bool making_root;
+
 }  // namespace cwsnap::addresses

@@ -123,7 +123,9 @@ std::string status(Process& self, bool verbs) {
   using std::to_string;
   const bool busy = self.busy();  // first, because it notices communicators that have become ready
   std::string comms, counts, refusals;
-  const auto add = [](std::string& list, const std::string& item) { list += (list.empty() ? "" : ",") + item; };
+  const auto add = [](std::string& list, const std::string& item) {
+    list += (list.empty() ? "" : ",") + item;
+  };
   for (const auto& refusal : self.all_refusals()) add(refusals, json(refusal));
   for (const Comm* comm : self.living) {
     if (!comm->ready) continue;

@@ -102,7 +102,8 @@ uint64_t random_number() {
 }
 
 bool start_control() {
-  static const int failed = pthread_atfork([] { descriptors.lock(); }, [] { descriptors.unlock(); }, forget_all);
+  static const int failed =
+      pthread_atfork([] { descriptors.lock(); }, [] { descriptors.unlock(); }, forget_all);
   const Lock lock(descriptors);
   if (server || failed) return !failed;
   sockaddr_un address{};

@@ -146,7 +146,8 @@ CW_EXPORT Result ncclCommShrink(Handle parent, int* excluded, int count, Handle*
   parent = call.real;
   std::vector<int> sorted(excluded, excluded && count > 0 ? excluded + count : excluded);
   std::sort(sorted.begin(), sorted.end());
-  make(call, child_id(*call.comm, hash(sorted.data(), sorted.size() * sizeof(int)), 0), out, config, function);
+  const uint64_t way = hash(sorted.data(), sorted.size() * sizeof(int));
+  make(call, child_id(*call.comm, way, 0), out, config, function);
   return call.result;
 }
 

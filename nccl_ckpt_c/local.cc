@@ -12,7 +12,8 @@ Result property(Handle handle, int Comm::*field, int* out, Real<Result(Handle, i
   if (!is_ours(handle)) return ask(handle, out);
   Visit visit(handle, Visit::at_once);
   if (!visit.comm || !out) return kInvalidArgument;
-  if (!visit.comm->ready) return visit.result ? visit.result : visit.run([&] { return ask(visit.real, out); });
+  if (!visit.comm->ready)
+    return visit.result ? visit.result : visit.run([&] { return ask(visit.real, out); });
   *out = visit.comm->*field;
   return kSuccess;
 }

@@ -134,6 +134,7 @@ bool Process::busy() {
 
 std::set<std::string> Process::all_refusals() {
   auto found = refusals;
+  if (overdue && !*overdue) found.insert("a communicator that could not be destroyed");
   for (Comm* comm : living) {
     for (const auto& [name, count] : comm->refusals)
       if (count > 0) found.insert(name);

@@ -16,6 +16,7 @@
 namespace cwsnap {
 
 using Lock = std::unique_lock<std::mutex>;
+using Done = std::shared_ptr<std::atomic<bool>>;  // set when a thread has finished
 
 // Where NCCL puts a new communicator, perhaps later and from another thread.
 struct Slot {
@@ -98,6 +99,7 @@ struct Process {
 
   Counts targets;
   std::vector<Armed> plan;
+  Done overdue;  // a teardown that we did not wait for
   int64_t up_ms = 0;
   bool preparing = false, wants_up = false, verbs_closed = false;
   // A loss is kept from the job while the lease lasts: it would exit before its snapshot is stored.

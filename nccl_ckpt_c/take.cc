@@ -10,7 +10,6 @@ namespace cwsnap {
 namespace {
 
 using Plan = std::vector<Armed>;
-using Done = std::shared_ptr<std::atomic<bool>>;
 
 constexpr int64_t kLongestGraceMs = 2000;
 
@@ -193,14 +192,13 @@ void come_up(Process& self, Done teardown) {
     const Result failed = create(armed, self.up_ms, made);
     if (!failed) renewed.push_back(armed);
     if (!failed || locked([&] { return armed.ranks[0]->gone; })) continue;
-    why = failed == kTimeout ? "not all ranks came to ncclCommInitRank in " + std::to_string(self.up_ms) + " ms"
-                             : failure("ncclCommInitRank", failed);
+    why = failed == kTimeout
+              ? "not all ranks came to ncclCommInitRank in " + std::to_string(self.up_ms) + " ms"
+              : failure("ncclCommInitRank", failed);
   }
   if (!teardown) teardown = tear_down(self, renewed);
-  if (!renewed.empty() && !await(teardown, self.up_ms)) {
-    const Lock lock(self.mutex);
-    self.refusals.insert(self.why = "a communicator that could not be destroyed");
-  }
+  if (!await(teardown, self.up_ms))
+    locked([&] { self.overdue = teardown; });
   conclude(self, made, why);
 }
 
@@ -222,6 +220,7 @@ void lead_down(Process& self) {
 }
 
 void make_ids(Process& self) {
+  addresses::making_root = true;
   Lock lock(self.mutex);
   for (Comm* comm : std::vector(self.living)) {
     if (self.state != State::frozen || !comm->ready || comm->rank || comm->fresh) continue;

@@ -1,4 +1,5 @@
 """A rank that evaluates each line of its input and prints the value. It loads NCCL locally, as torch does."""
+# ruff: noqa: S102, S307, RUF018
 
 import ctypes
 import os

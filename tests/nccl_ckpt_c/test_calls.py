@@ -147,7 +147,8 @@ def test_init_all_comes_back_on_its_devices(start: Start) -> None:
 def test_a_configuration_is_copied_with_its_strings(start: Start) -> None:
     rank = start("hollow")
     rank("text = ctypes.create_string_buffer(b'net\\0name'); at = ctypes.addressof(text); 0")
-    rank("a = init(given=(given := config(1, 0, at, 0, at + 4))); text.raw = bytes(8); given.raw = bytes(56); 0")
+    rank("given = config(1, 0, at, 0, at + 4); init(given=given); 0")
+    rank("text.raw = bytes(8); given.raw = bytes(56); 0")
     take([rank])
     assert rank("ctypes.string_at(real.hollow_names)") == b"net name"
     rank("init(b'1' * 128, given=config(1, 0, at, 0, at, *[1 << 63] * 6)); 0")

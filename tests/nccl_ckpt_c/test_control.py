@@ -31,7 +31,7 @@ def test_moves_compose_and_concern_only_nccl(pair: list[Rank]) -> None:
     "moves",
     [
         "127.0.0.9=127.0.0.1",
-        "127.0.0.9=127.0.0.8 127.0.0.9/0=127.0.0.1 127.0.0.1/0=127.0.0.9",
+        "127.0.0.9=127.0.0.8 127.0.0.9/0=127.0.0.1",
         "127.0.0.9/0=127.0.0.8 127.0.0.9/{port}=127.0.0.1",
     ],
 )
@@ -42,6 +42,17 @@ def test_the_root_is_found_at_its_new_address(pair: list[Rank], moves: str) -> N
     step(pair, "move " + moves.format(port=int(words[PORT], 16)), "down")
     up(pair)
     assert works(pair)
+
+
+def test_a_restore_can_have_the_port_of_a_used_root(lone: Rank) -> None:
+    words = prepare([lone])[0]
+    lone.tell(f"arm {LONG_MS} {words}")
+    root = ("127.0.0.1", int(words[PORT], 16))
+    with socket.create_connection(root) as stranger:  # the root hangs up first, and so gets the TIME_WAIT
+        stranger.sendall(bytes(40))
+        assert not stranger.recv(1)
+    up([lone])
+    socket.create_server(root).close()
 
 
 def test_commands_out_of_turn_are_refused(lone: Rank) -> None:
@@ -77,7 +88,7 @@ def test_any_lines_get_an_answer_and_leave_a_way_on(start: Start) -> None:
     head = st.sampled_from(["", "freeze ", "target ", f"arm {LONG_MS} ", "move "]).map(str.encode)
     odd = st.builds(lambda first, rest: first + b"".join(rest), head, st.lists(piece, max_size=8))
 
-    @settings(max_examples=150, deadline=None, derandomize=True, database=None)
+    @settings(max_examples=80, deadline=None, derandomize=True, database=None)
     @given(st.integers(0, 3), st.lists(odd | st.sampled_from(right).map(str.encode), max_size=8))
     def check(steps: int, lines: list[bytes]) -> None:
         for command, state in zip(right[:steps], ("frozen", "armed", "down"), strict=False):

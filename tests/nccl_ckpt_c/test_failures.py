@@ -49,11 +49,13 @@ def test_a_failure_on_the_way_down_is_told_and_survived(pair: list[Rank], faults
 
 def test_a_destroy_that_hangs_is_left_behind(lone: Rank, faults: Path) -> None:
     arm([lone], up_ms=2000)
-    faults.write_text("ncclCommDestroy 0 hang")
+    faults.write_text("ncclCommDestroy 0 wait")
     lone.tell("down")
     step([lone], "resume", "running")
     assert lone("total(a, 1)") == 1
     assert lone.tell()["refusals"] == ["a communicator that could not be destroyed"]
+    faults.unlink()
+    until(lambda: not lone.tell()["refusals"])
 
 
 @pytest.mark.parametrize(
@@ -116,6 +118,7 @@ def test_in_doubt_one_never_armed(start: Start) -> None:
         rank.tell(f"arm 3000 {words}")
     assert step(ranks, "resume", "running") == ["", "not all ranks came to ncclCommInitRank in 3000 ms", ""]
     assert each(left, "total(a, 1)") == each(right, "total(b, 1)") == [2, 2]
+    until(lambda: not ranks[0].tell()["refusals"])
     take(ranks)  # not with the id at whose root the middle rank has been
 
 
@@ -136,7 +139,7 @@ def test_the_lease_brings_up_but_not_for_time_spent_stopped(lone: Rank) -> None:
 
 @pytest.mark.parametrize("state", ["frozen", "armed", "going-down", "down", "going-up"])
 def test_an_abort_never_waits_and_spares_the_rest(pair: list[Rank], faults: Path, state: str) -> None:
-    {"frozen": prepare, "armed": arm, "going-down": arm}.get(state, down)(pair)  # type: ignore[operator]
+    {"frozen": prepare, "armed": arm, "going-down": arm}.get(state, down)(pair)
     faults.write_text("cuCtxSynchronize -1 wait\nncclCommInitRank -1 wait")
     step(pair, {"going-down": "down", "going-up": "resume"}.get(state, "renew"), state)
     pair[0]("beside('reduce(b)')")

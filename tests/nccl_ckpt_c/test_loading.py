@@ -41,10 +41,12 @@ def test_a_forked_child_starts_afresh(start: Start) -> None:
 
 
 @pytest.mark.parametrize("table", ["gnu", "sysv"])
-def test_a_job_that_links_an_unknown_function_runs_but_is_refused(start: Start, tmp_path: Path, table: str) -> None:
+def test_a_job_that_links_an_unknown_function_runs_but_is_refused(
+    start: Start, tmp_path: Path, table: str
+) -> None:
     source = tmp_path / "user.c"
-    source.write_text("""int ncclFromTheFuture(void *), ncclGetUniqueId(void *), ncclGroupStart(void);
-        int use(void *comm) { return ncclGroupStart() + ncclGetUniqueId(0) + ncclFromTheFuture(comm); }""")
+    source.write_text("""int ncclFromTheFuture(void *), ncclGetUniqueId(void *), ncclGroupEnd(void);
+        int use(void *comm) { return ncclGroupEnd() + ncclGetUniqueId(0) + ncclFromTheFuture(comm); }""")
     user = compile_c([source], tmp_path / "user.so", "-shared", "-fPIC", f"-Wl,--hash-style={table}")
     text = f"ctypes.CDLL('libnccl.so.2', os.RTLD_GLOBAL); ctypes.CDLL('{user}').use(a := init()), reduce(a)"
     rank = start("hollow")
