@@ -19,6 +19,7 @@ LIBC = (
     "libutil.so.1",
 )
 _GLIBC_FILES = {*LIBC, *LOADER.values()}
+_FROM_THE_JOB = {"libnccl.so.2"}
 
 
 def binaries(folder: Path) -> list[Path]:
@@ -39,7 +40,7 @@ def _needed(path: Path) -> set[str]:
 
 def closure(files: list[Path], folders: list[Path]) -> set[Path]:
     """The libraries in `folders` that `files` load, directly or not, without glibc's."""
-    known = _GLIBC_FILES | {file.name for file in files}
+    known = _GLIBC_FILES | _FROM_THE_JOB | {file.name for file in files}
     found, queue = set(), list(files)
     for file in queue:
         for name in _needed(file) - known:
