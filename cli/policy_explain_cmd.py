@@ -10,11 +10,12 @@ import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.given_path import GivenPath
-from cw_snapshot.cli.tables import print_table
+from cw_snapshot.cli.tables import print_table, size_text
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.policy.explain import Explanation
+    from cw_snapshot.coordinator.policy.own_checkpoints import Comparison
 
 
 @command("explain", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 def explain_command(context: Context, only: str | None, picture: Path | None, file: Path) -> None:
     """Show each running job's policy, its next ten runs, the interval that `optimal` chose and why, and which
     snapshots retention would keep or delete now.
+
+    With `optimal`, also shows when the job's own checkpoints would cost less than snapshots.
 
     Changes nothing and needs no runner.
     """
@@ -84,6 +87,8 @@ def _print(found: list[Explanation]) -> None:
                 for c in job.costs
             ]
             print_table(("  INTERVAL", "PAUSES", "WORK DONE AGAIN"), rows)
+        if job.own_checkpoints:
+            _print_comparison(job.own_checkpoints)
         if job.verdicts:
             verdicts = [
                 (f"  {v.ref.snapshot}", "keep" if v.stays else "delete", ", ".join(v.reasons))
@@ -91,6 +96,23 @@ def _print(found: list[Explanation]) -> None:
             ]
             print_table(("  SNAPSHOT", "", "BECAUSE OF"), verdicts)
         click.echo()
+
+
+def _print_comparison(c: Comparison) -> None:
+    from cw_snapshot.coordinator.policy.own_checkpoints import FORMULA
+
+    every = f"{c.interval_seconds:.0f} s"
+    click.echo(
+        f"  cost = {FORMULA}\n"
+        f"       = {c.pause_seconds:.2f} s / {every} + ({every} / 2 + {c.durable_seconds:.0f} s) / "
+        f"{c.mtbf_seconds:.0f} s = {c.cost:.3%} of the job's time\n"
+        f"  its own checkpoints cost less if writing one stops it for less than {c.break_even_seconds:.2f} s"
+    )
+    if c.break_even_bytes is not None:
+        click.echo(
+            f"  that is {size_text(c.break_even_bytes)} at the rate at which its snapshots of "
+            f"{size_text(c.seen_bytes)} are stored"
+        )
 
 
 def _plot(target: Path, found: list[Explanation]) -> None:

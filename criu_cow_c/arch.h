@@ -3,6 +3,7 @@
 #define CW_ARCH_H
 
 #include <elf.h>
+#include <linux/audit.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <sys/ptrace.h>
@@ -49,6 +50,21 @@ static inline void cw_load_call(struct user_regs_struct *regs, uint64_t pc, long
 	regs->r10 = arg[3];
 	regs->r8 = arg[4];
 	regs->r9 = arg[5];
+}
+
+#define CW_AUDIT_ARCH AUDIT_ARCH_X86_64
+
+/* Make a task that is stopped at the entry of a call make this one instead. Returns 0 if it will. */
+static inline long cw_replace_call(pid_t tid, int number, uint64_t first, uint64_t second)
+{
+	struct user_regs_struct regs;
+
+	if (cw_get_regs(tid, &regs))
+		return -1;
+	regs.orig_rax = (unsigned long long)number;
+	regs.rdi = first;
+	regs.rsi = second;
+	return cw_set_regs(tid, &regs);
 }
 
 /* A call of our own without the C library. Returns the result or a negative errno. */
@@ -103,6 +119,21 @@ static inline void cw_load_call(struct user_regs_struct *regs, uint64_t pc, long
 	regs->regs[8] = (unsigned long long)number;
 	for (int i = 0; i < 6; i++)
 		regs->regs[i] = arg[i];
+}
+
+#define CW_AUDIT_ARCH AUDIT_ARCH_AARCH64
+
+static inline long cw_replace_call(pid_t tid, int number, uint64_t first, uint64_t second)
+{
+	struct user_regs_struct regs;
+
+	if (cw_get_regs(tid, &regs))
+		return -1;
+	regs.regs[0] = first;
+	regs.regs[1] = second;
+	if (cw_set_regs(tid, &regs))
+		return -1;
+	return ptrace(PTRACE_SETREGSET, tid, (long)NT_ARM_SYSTEM_CALL, &(struct iovec){ &number, sizeof(number) });
 }
 
 static inline long cw_enter_kernel(long number, const long a[6])

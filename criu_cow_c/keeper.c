@@ -7,13 +7,21 @@
  * end of stdin and does the same.
  *
  * stdin, one line each:   drop PID      kill and reap one shadow
+ *                         free PID A B  unmap its pages from A to B (hex) soon, if possible; no answer
  *                         end of file   kill and reap all, exit 0
  * stdout, one line each:  kept          every shadow that is alive is traced
  *                         dropped PID   killed on request
  *                         dead PID      died otherwise: its pages can't be trusted
+ *
+ * Only a process itself can discard its memory. A shadow is parked in a loop around one system call, so we
+ * let it run to that call's entry and put munmap in its place. Not MADV_DONTNEED: a page that was freed by
+ * mistake must fail to be read, and not read as zeros. We never wait for it: its cgroup may be frozen.
  */
 #define _GNU_SOURCE
+#include "arch.h"
+
 #include <errno.h>
+#include <inttypes.h>
 #include <poll.h>
 #include <signal.h>
 #include <stdio.h>
@@ -24,9 +32,19 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+/* PTRACE_GET_SYSCALL_INFO and PTRACE_SYSCALL_INFO_ENTRY (Linux 5.3), which glibc 2.28 lacks. */
+enum { GET_SYSCALL_INFO = 0x420e, CALL_ENTRY = 1 };
+enum { RANGES = 256 };
+
 struct shadow {
 	pid_t pid; /* 0 once reaped */
 	int dropped;
+	int trapped; /* in a stop that we have seen */
+	int broken;  /* it can't make calls, and never runs again */
+	int ranges;
+	struct {
+		uint64_t start, end;
+	} range[RANGES]; /* to be freed */
 };
 
 static struct shadow *shadow;
@@ -38,7 +56,54 @@ static void gone(struct shadow *s)
 	s->pid = 0;
 }
 
-/* Every stop is left as it is: a trapped shadow is what we want. */
+/* Let a shadow that has something to free run to its next stop. All others stay trapped. */
+static void advance(struct shadow *s)
+{
+	/* The job's seccomp filter must not kill it for our call. */
+	const long options = PTRACE_O_EXITKILL | PTRACE_O_TRACESYSGOOD | PTRACE_O_SUSPEND_SECCOMP;
+	struct {
+		uint8_t op;
+		uint32_t arch;
+	} call = { 0 };
+
+	if (!s->pid || !s->trapped || !s->ranges || s->broken)
+		return;
+	s->broken = ptrace(PTRACE_SETOPTIONS, s->pid, NULL, options) ||
+		    syscall(SYS_ptrace, (long)GET_SYSCALL_INFO, (long)s->pid, sizeof(call), &call) < 0;
+	if (call.op == CALL_ENTRY) {
+		s->ranges--;
+		uint64_t start = s->range[s->ranges].start, end = s->range[s->ranges].end;
+		s->broken = call.arch != CW_AUDIT_ARCH || cw_replace_call(s->pid, SYS_munmap, start, end - start);
+	}
+	if (!s->broken && !ptrace(PTRACE_SYSCALL, s->pid, NULL, NULL))
+		s->trapped = 0;
+}
+
+/* What finds no room in the list is freed with the whole shadow. */
+static void free_range(struct shadow *s, uint64_t start, uint64_t end)
+{
+	if (s->ranges && s->range[s->ranges - 1].end == start) {
+		s->range[s->ranges - 1].end = end;
+	} else if (s->ranges < RANGES) {
+		s->range[s->ranges].start = start;
+		s->range[s->ranges++].end = end;
+	}
+	advance(s);
+}
+
+static void changed(struct shadow *s, int status)
+{
+	if (!WIFSTOPPED(status)) {
+		gone(s);
+		return;
+	}
+	s->trapped = 1;
+	/* It blocks all signals, so any other is a fault, which would repeat. */
+	if (!(status >> 16) && WSTOPSIG(status) != (SIGTRAP | 0x80) && WSTOPSIG(status) != SIGSTOP)
+		s->broken = 1;
+	advance(s);
+}
+
 static void reap(void)
 {
 	int status;
@@ -46,8 +111,8 @@ static void reap(void)
 
 	while ((pid = waitpid(-1, &status, __WALL | WNOHANG)) > 0)
 		for (int i = 0; i < shadows; i++)
-			if (shadow[i].pid == pid && !WIFSTOPPED(status))
-				gone(&shadow[i]);
+			if (shadow[i].pid == pid)
+				changed(&shadow[i], status);
 }
 
 static void drop(struct shadow *s)
@@ -68,8 +133,13 @@ static void drop(struct shadow *s)
 
 static void obey(char *line)
 {
+	uint64_t start, end;
 	int pid;
 
+	if (sscanf(line, "free %d %" SCNx64 " %" SCNx64, &pid, &start, &end) == 3 && start < end)
+		for (int i = 0; i < shadows; i++)
+			if (shadow[i].pid == pid)
+				free_range(&shadow[i], start, end);
 	if (sscanf(line, "drop %d", &pid) == 1)
 		for (int i = 0; i < shadows; i++)
 			if (shadow[i].pid == pid)

@@ -86,7 +86,9 @@ class GpuNodeTake(NodeTake):
             gpus = CudaBackend.inventory()
             self.gpu_bytes = sum(gpu.used for gpu in gpus)
             found += gpu_findings.about_driver()
-            found += gpu_findings.findings(facts, gpus)
+            found += gpu_findings.findings(
+                facts, gpus, 0 if self._limits.pause is None else job.private_bytes
+            )
             found += gpu_findings.bystanders(facts, without_cuda(users))
         return sorted(found, key=lambda finding: -finding.severity)
 
@@ -141,6 +143,8 @@ class GpuNodeTake(NodeTake):
 
     def restore(self) -> None:
         """Resume the job and restore its GPU memory. Threads stay held and calls stay blocked."""
+        # The driver frees its copy of the GPU memory, which then lives on in the shadows alone.
+        self._shrinking = frozenset(map(int, self._gpu.pids))
         # Without it a thread may crash before the GPU memory is back, but the job must resume.
         with suppress(GpuStepFailedError):
             self._gpu.close(_THREADS)

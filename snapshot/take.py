@@ -123,6 +123,8 @@ class NodeTake:
         self._stood_still = timedelta()
         self._go_on: frozenset[int] = frozenset()
         """Pids that resume by themselves."""
+        self._shrinking: frozenset[int] = frozenset()
+        """Pids whose shadows free their pages as they are read."""
         self.times = PauseTimes()
         self.without_shadow: list[str] = []
         """Processes whose pages were read during the stop, and why."""
@@ -292,7 +294,7 @@ class NodeTake:
         self._pages = ShadowPages(self._space, made, self._limits.open, self._watch)
         written = {v.file_id for m in self._memory.values() for v in m.mappings if v.writes_to_file}
         carried = self._files.carry(self._images, written, self._root_facts)
-        pages = self._pages.streams(self._memory, self._images)
+        pages = self._pages.streams(self._memory, self._images, self._shrinking)
         skeleton.enter_anew(self._images, self._journal.entered_anew())
         self.notes += mended_images.at_leisure(self._images)
         moved.settle(self._images, self.tree.root.pid)

@@ -32,7 +32,7 @@ from cw_snapshot.snapshot.cost import job_facts
 from cw_snapshot.snapshot.cost.predict import Prediction
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.criu.session import CriuDiedError
-from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.preflight import restorability
@@ -105,6 +105,7 @@ class TakeWork(Work):
             fault=order.fault,
         )
         findings = self._judge(node.preflight(facts))
+        findings = [one for one in findings if order.plan_only or one.severity is not Severity.OK]
         spent = 0.0 if order.plan_only else begun - self._place.begun
         predicted = expectation.of(replace(facts, gpu_bytes=node.gpu_bytes), spent)
         report.findings, report.predicted = findings + about_room(self._settings, predicted), predicted

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.policy.due import Outcome, Past, Watched, Why
 from cw_snapshot.coordinator.policy.interval import Choice, cost
 from cw_snapshot.coordinator.policy.keeping import verdicts
 from cw_snapshot.coordinator.policy.memory import JobMemory, Task
+from cw_snapshot.coordinator.policy.own_checkpoints import Comparison, compare
 from cw_snapshot.coordinator.policy.rules import Job, Rules, assign, interval, retention_policy, timing
 from cw_snapshot.storage.repository import Repository
 from cw_snapshot.storage.retention import Verdict
@@ -47,6 +48,7 @@ class Explanation:
     verdicts: list[Verdict] = field(default_factory=list)
     measured: tuple[float, float] | None = None
     """Pause and mean time between failures, in seconds, of a job with `optimal` that was taken."""
+    own_checkpoints: Comparison | None = None
     notes: list[str] = field(default_factory=list)
     """What triggers do, and what they can't."""
     message: str = ""
@@ -61,6 +63,7 @@ class Explanation:
             "runs": [{"at": r.at.isoformat(timespec="seconds"), "why": r.why.value} for r in self.runs],
             "interval": {"seconds": chosen.seconds, "why": chosen.why} if chosen else None,
             "costs": self.costs,
+            "own_checkpoints": asdict(self.own_checkpoints) if self.own_checkpoints else None,
             "retention": [
                 {"snapshot": v.ref.snapshot, "keep": v.stays, "reasons": list(v.reasons)}
                 for v in self.verdicts
@@ -101,6 +104,15 @@ def _one(
         mtbf = rules.schedule.optimal.mtbf_per_node.total_seconds() / job.nodes
         found.measured = (measured.pause, mtbf)
         found.costs = [_cost(seconds, measured.pause, mtbf) for seconds in INTERVALS]
+        assert found.interval is not None
+        found.own_checkpoints = compare(
+            rules.schedule.optimal,
+            pause=measured.pause,
+            interval=found.interval.seconds,
+            durable=measured.durable,
+            mtbf=mtbf,
+            seen_bytes=memory.story.seen_bytes,
+        )
     if repository is not None:
         found.notes += notes_of_job(repository, job.id)
     if repository is not None and rules.retention is not None:

@@ -104,6 +104,8 @@ class ProcessPages:
         with Pagemap(pid) as pagemap:
             here = [run for span in spans for run in pagemap.private_pages(*span)]
         self._here = join(here)
+        self.was_read: Callable[[int, int], None] | None = None
+        """Called with the start and end of each range that has been read from the process."""
 
     def runs(self) -> Runs:
         return sorted(self._here + [(r.start, len(r.data)) for r in self._saved])
@@ -133,6 +135,8 @@ class ProcessPages:
                 following = self._saved_starts[index + 1] if index + 1 < len(self._saved) else end
                 stop = min(end, following)
                 _read(self._memory, at, buffer[at - start : stop - start])
+                if self.was_read:
+                    self.was_read(at, stop)
             at = stop
 
     def finish(self) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -22,6 +22,9 @@ from cw_snapshot.snapshot.memory.shadows import ShadowDiedError, Shadows, find_s
 from cw_snapshot.snapshot.memory.spool import Source
 from cw_snapshot.snapshot.memory.task_memory import TaskMemory
 from cw_snapshot.snapshot.memory.watch import MemoryWatch
+
+_LEAST_FREED = 256 << 10
+"""Smaller pieces wait for the shadow's end: each costs a call, and splits a mapping."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,18 +56,25 @@ class ShadowPages:
         if self._shadow:
             watch.start(self._drop_all)
         self._users = dict.fromkeys(self._shadow, 1)
+        self._cost_before: dict[int, int] = {}
         self._lock = threading.Lock()
         self.families: list[Family] = []
         self.extra_memory_bytes = 0
-        """What the shadows cost when they were dropped."""
+        """What the shadows cost when they were dropped, or before they began to shrink if that is more."""
 
     @property
     def pids(self) -> Mapping[int, int]:
         """Our pid of each process's shadow, by the pid that the process has in its own namespace."""
         return self._shadow
 
-    def streams(self, memory: Mapping[int, TaskMemory], folder: Path) -> list[Stream]:
-        """The pages of every task, and of the families, whose images are written to `folder`."""
+    def streams(
+        self, memory: Mapping[int, TaskMemory], folder: Path, shrinking: Collection[int] = ()
+    ) -> list[Stream]:
+        """The pages of every task, and of the families, whose images are written to `folder`.
+
+        :param shrinking: our pids of processes whose shadows free each page once it is read. A family's pages
+            are no part of a task's own stream, and stay.
+        """
         sources = {}
         for pid, task in memory.items():
             alive, drop = partial(self._alive, pid), partial(self._drop, pid)
@@ -72,7 +82,17 @@ class ShadowPages:
         self.families = families(self._look(sources), {t.ns_pid: t.parent for t in images.tasks(folder)})
         found = [self._family(family, sources, folder) for family in self.families]
         found += [Stream(f"pages/{pid}", source, f"pages-{pid}") for pid, source in sources.items()]
+        for pid, source in sources.items():
+            if (owner := memory[pid].member.pid) in shrinking and isinstance(source, ProcessPages):
+                self._cost_before[pid] = procfs.private_bytes(self._shadow[pid])
+                source.was_read = partial(self._free, self._shadow[pid], owner)
         return found
+
+    def _free(self, shadow: int, owner: int, start: int, end: int) -> None:
+        # Once a job has ended, its cw-init kills shadows that it keeps finding awake (criu_cow_c/others.c).
+        with suppress(procfs.ProcessGoneError):
+            if end - start >= _LEAST_FREED and procfs.read_stat(owner).state not in "ZX":
+                self._shadows.free(shadow, start, end)
 
     def _look(self, sources: Mapping[int, Source]) -> dict[int, TaskPages]:
         """The frames of all pages that a shadow holds."""
@@ -107,7 +127,7 @@ class ShadowPages:
             self._users[pid] -= 1
             if self._users[pid]:
                 return
-        cost = procfs.private_bytes(self._shadow[pid])
+        cost = max(procfs.private_bytes(self._shadow[pid]), self._cost_before.get(pid, 0))
         self._shadows.drop(self._shadow[pid])
         with self._lock:
             self.extra_memory_bytes += cost

@@ -5,7 +5,9 @@ from __future__ import annotations
 import subprocess
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
+from mmap import PAGESIZE
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
@@ -36,6 +38,7 @@ class Shadows:
         self._alive = set(pids)
         self._dropped: set[int] = set()
         self._changed = threading.Condition()
+        self._writing = threading.Lock()
         self._kept = False
         self._keeper = subprocess.Popen(
             [program("cw-keeper"), *map(str, pids)],
@@ -80,19 +83,26 @@ class Shadows:
     def drop(self, pid: int) -> None:
         """Kill one shadow; its memory is free for the job again."""
         with self._changed:
-            if pid in self._dropped or pid not in self._alive or self._keeper.stdin is None:
+            if pid in self._dropped or pid not in self._alive:
                 return
             self._dropped.add(pid)
-        try:
-            self._keeper.stdin.write(f"drop {pid}\n")
+        self._tell(f"drop {pid}")
+
+    def free(self, pid: int, start: int, end: int) -> None:
+        """Have a shadow unmap the whole pages between two addresses soon. Reading them then fails."""
+        self._tell(f"free {pid} {start + -start % PAGESIZE:x} {end - end % PAGESIZE:x}")
+
+    def _tell(self, line: str) -> None:
+        assert self._keeper.stdin is not None
+        with self._writing, suppress(BrokenPipeError, ValueError):
+            self._keeper.stdin.write(f"{line}\n")
             self._keeper.stdin.flush()
-        except (BrokenPipeError, ValueError):
-            return
 
     def close(self) -> None:
         """Drop all shadows and wait until they are gone."""
         if self._keeper.stdin is not None and not self._keeper.stdin.closed:
-            self._keeper.stdin.close()
+            with self._writing, suppress(BrokenPipeError):
+                self._keeper.stdin.close()
         self._keeper.wait()
         self._listener.join()
 

@@ -17,6 +17,7 @@ from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.environment import breaks_a_restore
 from cw_snapshot.snapshot.gpu.inventory import Gpu
 from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.memory.watch import reserve
 from cw_snapshot.snapshot.preflight.rules import GPU_CODE, ProcessFacts
 
 _NCCL_THREADS = ("pt_nccl", "NCCL")
@@ -29,14 +30,19 @@ _HEARTBEAT_SECONDS = 480
 _START = "start the job with `cw-snapshot run --gpu`, or with the variables that docs/gpu.md names"
 _COPY_BYTES_PER_SECOND = 1e9
 """The slowest rate that users report."""
+_BYTES_PER_TABLE_BYTE = 512
+"""A 4 KiB page has an entry of 8 bytes, in the process and again in its shadow."""
 
 
 def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
     return Finding(code, Severity.REFUSAL, what, evidence, fix)
 
 
-def findings(facts: Sequence[ProcessFacts], gpus: Sequence[Gpu]) -> list[Finding]:
-    """Findings about known failures of processes that use GPUs."""
+def findings(facts: Sequence[ProcessFacts], gpus: Sequence[Gpu], rewritable: int = 0) -> list[Finding]:
+    """Findings about known failures of processes that use GPUs.
+
+    :param rewritable: bytes of host memory that the job may rewrite while its snapshot is stored.
+    """
     pids = CudaBackend.find(facts)
     using = [one for one in facts if one.member.pid in pids]
     copied = sum(gpu.used for gpu in gpus)
@@ -61,7 +67,8 @@ def findings(facts: Sequence[ProcessFacts], gpus: Sequence[Gpu]) -> list[Finding
                 " job is not a client",
             )
         )
-    found += _about_memory(pids, copied)
+    if pids and copied:
+        found.append(about_memory(copied, rewritable, cgroups.memory_of(pids)))
     found.append(
         Finding(
             GPU_CODE + "-untested",
@@ -186,13 +193,19 @@ def mps_server(clients: Sequence[int], processes: Path = procfs.PROC) -> int | N
     return None
 
 
-def _about_memory(pids: Sequence[int], needed: int) -> Iterator[Finding]:
-    """The driver copies all GPU memory into the processes themselves."""
-    left = min([procfs.meminfo()["MemAvailable"], *(group.headroom for group in cgroups.memory_of(pids))])
-    if pids and needed > left:
-        yield _refuse(
-            "gpu-host-memory",
-            "the job's GPU memory does not fit into the host memory that is left",
-            f"up to {needed >> 20} MiB are on GPUs, {left >> 20} MiB are left",
-            "raise the job's memory limit, or free memory elsewhere",
-        )
+def about_memory(copied: int, rewritable: int, groups: Sequence[cgroups.MemoryGroup]) -> Finding:
+    """Whether the GPU memory fits into the host's. The driver copies all of it into the processes at once;
+    their shadows share that copy, and free it as it is stored."""
+    needed = copied + 2 * copied // _BYTES_PER_TABLE_BYTE
+    left = min(group.headroom - reserve(group) for group in groups)
+    evidence = f"up to {needed >> 20} MiB are needed, {left >> 20} MiB are left"
+    fix = "raise the job's memory limit, or free memory elsewhere"
+    if needed > left:
+        what = "the job's GPU memory does not fit into the host memory that is left"
+        return _refuse("gpu-host-memory", what, evidence, fix)
+    what = "the job's GPU memory fits into host memory"
+    if needed + rewritable > left:
+        what += ", but the snapshot may be lost if the job rewrites its other memory faster than we store"
+        evidence += f"; other memory {rewritable >> 20} MiB"
+        return Finding("gpu-memory-tight", Severity.WARNING, what, evidence, fix)
+    return Finding("gpu-memory-fits", Severity.OK, what, evidence)

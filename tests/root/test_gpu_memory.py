@@ -1,0 +1,111 @@
+"""What GPU memory costs the host during a take, with the stand-in for the driver."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.gpu_take import GpuNodeTake
+from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
+from cw_snapshot.snapshot.take import NodeTake
+from tests import fake_gpu
+from tests.engine import Engine, eventually, shadows_of
+
+pytestmark = pytest.mark.root
+
+MIB = 1 << 20
+GPU_MIB = 64
+FORKS = """import os, time
+shared = b"s" * (8 << 20)
+os.fork()
+own = b"o" * (8 << 20)
+print(flush=True)
+time.sleep(600)"""
+
+
+def in_use(engine: Engine, mib: int) -> None:
+    smi = engine.folder / "nvidia-smi"
+    smi.write_text(f"#!/bin/sh\necho {fake_gpu.GPU}, Fake 1, {2 * mib}, {mib}, {mib}, Disabled\n")
+    smi.chmod(0o755)
+
+
+@pytest.fixture
+def gpu_job(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    fakes = fake_gpu.build(engine.folder)
+    in_use(engine, GPU_MIB)
+    found = {"CW_SNAPSHOT_LIBCUDA": str(fakes["driver"]), "PATH": f"{engine.folder}:{os.environ['PATH']}"}
+    engine.environment |= found
+    for name, value in found.items():
+        monkeypatch.setenv(name, value)
+    with fake_gpu.device(Path(f"/dev/nvidia-cw-memory-{os.getpid()}")) as device:
+        engine.job("job", [fakes["job"], device, str(GPU_MIB << 10), "200000"])
+        engine.wait_lines("job", 1)
+        yield
+
+
+@contextmanager
+def after_the_pause(engine: Engine, kind: type[NodeTake]) -> Iterator[NodeTake]:
+    limits = deadlines.take_limits(deadlines.JobSize(2, 1 << 30), timedelta(seconds=60), stop=False)
+    take = kind(tree.find(engine.root("job")), criu=find_criu(), name=f"memory-{os.getpid()}", limits=limits)
+    first = (take.prepare, take.lock, take.hold) if isinstance(take, GpuNodeTake) else ()
+    try:
+        for step in (*first, take.open, take.stop, take.skeleton, take.shadow, take.go):
+            step()
+        yield take
+    finally:
+        take.abort()
+
+
+def anonymous_mib(*pids: int) -> int:
+    return sum(procfs.status_bytes(procfs.status(pid), "RssAnon") for pid in pids) // MIB
+
+
+def test_the_copy_exists_once_and_shrinks_as_it_is_read(engine: Engine, gpu_job: None) -> None:
+    with after_the_pause(engine, GpuNodeTake) as take:
+        (source,) = (stream.source for stream in take.streams() if stream.name.startswith("pages/"))
+        (shadow,) = shadows_of(engine, "job")
+        start, _ = max(source.runs(), key=lambda run: run[1])
+        before, part = anonymous_mib(shadow, engine.root("job")), bytearray(16 * MIB)
+        assert GPU_MIB <= before < 1.2 * GPU_MIB
+        for count, quarter in enumerate((2, 3, 0, 1), 1):
+            source.read_into(start + quarter * len(part), memoryview(part))
+            assert part.count(0) < len(part) // 2
+            eventually("it is freed", lambda n=count: anonymous_mib(shadow) <= before - 16 * n + 1)
+        with pytest.raises(MemoryUnreadableError):
+            source.read_into(start, memoryview(part))
+        source.finish()
+        assert take.extra_memory_bytes >= GPU_MIB * MIB
+
+
+def test_the_pages_of_a_family_outlast_those_of_its_members(engine: Engine) -> None:
+    engine.job("job", [sys.executable, "-c", FORKS])
+    eventually("both are there", lambda: len(engine.log("job")) == 2)
+    with after_the_pause(engine, NodeTake) as take:
+        take._shrinking = frozenset(member.pid for member in take.tree.living)
+        family, *members = take.streams()[:3]
+        shadows = shadows_of(engine, "job")
+        before = anonymous_mib(*shadows)
+        for member in members:
+            for start, size in member.source.runs():
+                member.source.read_into(start, memoryview(bytearray(size)))
+        eventually("their own pages are freed", lambda: anonymous_mib(*shadows) <= before - 15)
+        pages = bytearray(family.size or 0)
+        family.source.read_into(0, memoryview(pages))
+        assert b"s" * (7 * MIB) in pages
+
+
+def test_the_plan_says_whether_it_fits(engine: Engine, gpu_job: None) -> None:
+    assert "fits into host memory [up to 64 MiB" in engine.ok("take", "job", "--gpu", "--plan").out
+    assert "ok" not in {finding["severity"] for finding in engine.take("job", "--gpu")["findings"]}
+    in_use(engine, 1 << 30)
+    refused = engine.run("take", "job", "--gpu", "--plan", "--json")
+    assert (refused.code, refused.json["findings"][0]["code"]) == (3, "gpu-host-memory")
