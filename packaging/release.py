@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gzip
 import os
 import shutil
 import tempfile
@@ -40,6 +41,11 @@ def build(arches: list[str], kinds: list[str], work: Path, fast: bool) -> Iterat
             yield wheel(arch)
         for kind in filter(kinds.__contains__, FORMATS):
             yield FORMATS[kind](root(arch), arch, Path(tempfile.mkdtemp(dir=work)), fast)
+        if "tar" in kinds:  # the bundle's content, for machines without zstd
+            archive = work / f"cw-snapshot-{VERSION}-linux-{arch}.tar.gz"
+            with gzip.GzipFile(archive, "wb", compresslevel=1, mtime=0) as packed:
+                formats.tar(root(arch), "", packed)
+            yield archive
     if "sources" in kinds:
         archive = work / f"cw-snapshot-{VERSION}-sources.tar"
         with archive.open("wb") as file:
@@ -51,7 +57,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/release", description=__doc__)
     parser.add_argument("--arch", action="append", choices=DEBIAN_ARCH, help=f"repeatable; default: {HOST}")
     parser.add_argument(
-        "--only", action="append", choices=[*KINDS, "sources"], help="repeatable; default: all but sources"
+        "--only",
+        action="append",
+        choices=[*KINDS, "tar", "sources"],
+        help="repeatable; default: all but tar and sources",
     )
     parser.add_argument("--out", type=Path, default=SOURCE / "dist", metavar="DIR", help="default: dist")
     parser.add_argument("--fast", action="store_true", help="compress lightly, for tests")

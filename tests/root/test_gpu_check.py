@@ -1,84 +1,139 @@
-"""The check of a machine with a GPU, by a stand-in for the driver: it finds what works and what does not."""
+"""The check of a machine with GPUs, on stand-ins: it finds what works and what does not."""
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
-from collections.abc import Callable, Iterator
+import sys
+import tarfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests import fake_gpu
-from tests.fake_gpu import GPU, KIB
+from tests import fake_gpu, fake_nccl
+from tests.build import compile_c
+from tests.fake_gpu import GPU, KIB, OTHER_GPU
+from tests.lab.conftest import MakeLab, make_lab  # noqa: F401
 
 pytestmark = pytest.mark.root
 
-SCRIPT = Path(__file__).parents[2] / "scripts" / "gpu_check"
+PROJECT = Path(__file__).parents[2]
 SMI = """#!/bin/sh
 case "$1" in
 *driver_version*) echo "580.1, Enabled, 5, 16" ;;
 *) used=$(ls -l /proc/[0-9]*/fd 2>/dev/null | grep -c "{device}$")
-   echo "{gpu}, Fake 1, 1024, $((100 * used)), $((1024 - 100 * used)), Disabled" ;;
+   echo "{gpu}, Fake 1, 1024, $((100 * used)), $((1024 - 100 * used)), Disabled"
+   echo "{other}, Fake 1, 32, 0, 32, Disabled" ;;
 esac
 """
-"""A process that has the GPU open has 100 MiB there."""
+"""A process that has the GPU open has 100 MiB there. The smaller GPU keeps the jobs small."""
 TORCH = """import os, sys
 if sys.argv[0].endswith("gpu_train.py"):
     os.execv({job!r}, ["job", {device!r}, "{kib}", str(round(float(sys.argv[2]) * 1e6))])
-if sys.argv[0].endswith("gpu_copy.py"):
-    print('{{"pinned_to_host_gb_s": 50}}')
-    sys.exit()
 class cuda:
     is_available = staticmethod(lambda: True)
 """
 """Where torch should be: a training becomes a job for the stand-in."""
 
-Check = Callable[[], dict[str, Any]]
+
+@pytest.fixture(scope="module")
+def libraries(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("libraries")
+    fake_gpu.build(folder)
+    cuda = fake_nccl.build(folder)["cuda"]
+    sources = [
+        fake_nccl.HERE / "cuda_memory.c",
+        *(fake_gpu.HERE / f"fake_{n}.c" for n in ("process", "faults")),
+    ]
+    options = [f"-I{fake_gpu.HERE}", f"-I{fake_gpu.SOURCES}", "-Wno-unused-parameter", "-pthread"]
+    compile_c(sources, cuda, "-shared", "-fPIC", f"-Wl,-soname,{cuda.name}", *options)
+    return folder
 
 
-@pytest.fixture
-def check(tmp_path: Path) -> Iterator[Check]:
-    """Runs the script as a user does; returns what it has found, by step."""
-    fakes = fake_gpu.build(tmp_path)
+@pytest.fixture(autouse=True)
+def machine(libraries: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     with fake_gpu.device(Path(f"/dev/nvidia-cw-check-{os.getpid()}")) as device:
-        (tmp_path / "torch.py").write_text(TORCH.format(job=str(fakes["job"]), device=str(device), kib=KIB))
+        (tmp_path / "torch.py").write_text(
+            TORCH.format(job=str(libraries / "fake_job"), device=str(device), kib=KIB)
+        )
         smi = tmp_path / "nvidia-smi"
-        smi.write_text(SMI.format(device=device, gpu=GPU))
+        smi.write_text(SMI.format(device=device, gpu=GPU, other=OTHER_GPU))
         smi.chmod(0o755)
-        environment = {
-            **os.environ,
+        for name, value in {
             "PATH": f"{tmp_path}:{os.environ['PATH']}",
-            "PYTHONPATH": str(tmp_path),
-            "CW_SNAPSHOT_LIBCUDA": str(fakes["driver"]),
-            "FAKE_CUDA_FAULTS": str(tmp_path / "faults"),
-        }
-
-        def run() -> dict[str, Any]:
-            found = tmp_path / "check.json"
-            done = subprocess.run([SCRIPT, "--json", found], env=environment, cwd="/", check=False)
-            steps = {step["name"]: step for step in json.loads(found.read_text())["steps"]}
-            good = all(step["verdict"] == "ok" for step in steps.values())
-            assert done.returncode == (0 if good else 1)
-            return steps
-
-        yield run
+            "PYTHONPATH": tmp_path,
+            "LD_LIBRARY_PATH": libraries,
+            "CW_SNAPSHOT_LIBCUDA": libraries / "libfakecuda.so",
+            "FAKE_CUDA_DEVICE": device,
+            "FAKE_CUDA_FAULTS": tmp_path / "faults",
+            "FAKE_NCCL_FAULTS": tmp_path / "faults",
+            "SOME_TOKEN": "not-for-the-archive",
+        }.items():
+            monkeypatch.setenv(name, str(value))
+        monkeypatch.chdir(tmp_path)
+        yield
 
 
-def test_a_machine_on_which_all_works(check: Check) -> None:
-    steps = check()
-    assert {step["verdict"] for step in steps.values()} == {"ok"}, steps
+def check(*options: str | Path, root: Path = PROJECT) -> dict[str, Any]:
+    """Run the script as a user without Python does; returns what its archive says, by step."""
+    script = [root / "scripts/gpu_check", "--json", "check.json", "--work", ".", "--python", "./none"]
+    done = subprocess.run([*script, *options], check=False)
+    (path,) = Path().glob("gpu-check-*.tar.gz")
+    with tarfile.open(path) as archive:
+        files = {member.name: file.read() for member in archive if (file := archive.extractfile(member))}
+    assert files["gpu-check/check.json"] == Path("check.json").read_bytes()
+    assert b"not-for-the-archive" not in b"".join(files.values())
+    assert not list(Path().glob("cw-gpu-check-*"))
+    steps = {step["name"]: step for step in json.loads(files["gpu-check/check.json"])["steps"]}
+    assert done.returncode == bool(judged(steps, "FAILED"))
+    return steps
+
+
+def judged(steps: dict[str, Any], verdict: str) -> dict[str, str]:
+    return {name: step["why"] for name, step in steps.items() if step["verdict"] == verdict}
+
+
+def test_a_machine_on_which_all_works() -> None:
+    steps = check("--only=nccl", "--only=gpu", "--only=torch")
+    assert not judged(steps, "FAILED")
+    assert {name.partition(":")[0] for name in judged(steps, "skipped")} == {"torch"}
     assert steps["machine"]["facts"]["pcie_gb_s"] == 63.0
-    held = steps["two ranks held together"]["facts"]["held"]
+    held = steps["NCCL, two ranks on one GPU: down, held and up"]["facts"]["held"]
     assert (held["devices"], held["state"]) == ({}, ["checkpointed"] * 2)
     assert steps["take"]["facts"]["pause_seconds"] > 0
 
 
-def test_a_driver_that_fails(check: Check, tmp_path: Path) -> None:
+def test_a_driver_that_fails() -> None:
     """The steps that need the call tell it; the others are done."""
-    (tmp_path / "faults").write_text("checkpoint 0 304\n")
-    failed = {name: step["why"] for name, step in check().items() if step["verdict"] != "ok"}
-    assert failed.keys() == {"held and brought back", "two ranks held together", "take", "kill and restore"}
-    assert "CUDA_ERROR_OPERATING_SYSTEM" in failed["held and brought back"]
+    Path("faults").write_text("checkpoint 0 304\n")
+    failed = {name.partition(": ")[2]: why for name, why in judged(check("--only=gpus"), "FAILED").items()}
+    assert failed.keys() == {"down, held and up", "take", "kill and restore"}
+    assert "CUDA_ERROR_OPERATING_SYSTEM" in failed["down, held and up"]
+
+
+@pytest.mark.slow
+def test_one_wrong_bit_on_one_rank() -> None:
+    Path("faults").write_text("cuMemcpyDtoH_v2 1 1\n")
+    assert "rank 1: wrong sum" in judged(check("--only=gpus"), "FAILED")["NCCL, all GPUs: sums"]
+
+
+@pytest.mark.slow
+@pytest.mark.lab
+def test_two_nodes(make_lab: MakeLab) -> None:  # noqa: F811
+    steps = check("--only=nodes", "--nodes", "n1,n2", "--cluster", make_lab(2, 1).cluster_file)
+    assert judged(steps, "ok").keys() == steps.keys()
+    assert steps["NCCL, several nodes: sums"]["facts"]["ranks"] == 4
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_packed_into_a_bundle(tmp_path: Path) -> None:
+    subprocess.run([PROJECT / "scripts/gpu_check", "pack", "3.12"], check=True)
+    shutil.copytree(PROJECT / "scripts", tmp_path / "copy/scripts")
+    shutil.move(PROJECT / ".gpu-check", tmp_path / "copy")
+    steps = check("--only=torch", "--only=gpus", "--python", sys.executable, root=tmp_path / "copy")
+    assert judged(steps, "ok").keys() == steps.keys()

@@ -1,0 +1,153 @@
+"""A job that needs only the driver, and NCCL if asked. It checks its own results.
+
+    gpu_job.py --mib N [--nccl LIBRARY] [--spread]    prints `RANK STEP right` after each step, or fails
+    gpu_job.py --mib N --copies                       prints the GB/s of plain copies, as JSON
+
+Signatures and constants are those of cuda.h and nccl.h.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ctypes
+import itertools
+import json
+import os
+import socket
+import sys
+import time
+from array import array
+from contextlib import suppress
+from ctypes import byref, c_int, c_size_t, c_void_p
+
+PART = 2 << 20
+SWEEP = 16
+"""All memory is compared once in so many steps."""
+NAP_SECONDS = 0.02
+NUMBERS = 1 << 14
+NCCL_INT64, NCCL_SUM = 4, 0
+RANK, WORLD = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+
+
+class UniqueId(ctypes.Structure):
+    _fields_ = (("internal", ctypes.c_ubyte * 128),)
+
+
+def expect(right: bool, what: str) -> None:
+    if not right:
+        sys.exit(f"FAILED on rank {RANK}: {what}")
+
+
+def call(library: ctypes.CDLL, name: str, *arguments: object) -> None:
+    result = getattr(library, name)(*arguments)
+    expect(not result, f"{name} returned {result}")
+
+
+class Gpu:
+    def __init__(self, number: int) -> None:
+        self.driver = ctypes.CDLL("libcuda.so.1")
+        device, context = c_int(), c_void_p()
+        call(self.driver, "cuInit", 0)
+        call(self.driver, "cuDeviceGet", byref(device), number)
+        call(self.driver, "cuDevicePrimaryCtxRetain", byref(context), device)
+        call(self.driver, "cuCtxSetCurrent", context)
+
+    def allocate(self, size: int, function: str = "cuMemAlloc_v2") -> c_void_p:
+        address = c_void_p()
+        call(self.driver, function, byref(address), c_size_t(size))
+        return address
+
+    def write(self, address: c_void_p, data: bytes) -> None:
+        call(self.driver, "cuMemcpyHtoD_v2", address, data, c_size_t(len(data)))
+
+    def holds(self, address: c_void_p, data: bytes) -> bool:
+        found = ctypes.create_string_buffer(len(data))
+        call(self.driver, "cuCtxSynchronize")
+        call(self.driver, "cuMemcpyDtoH_v2", found, address, c_size_t(len(data)))
+        return found.raw == data
+
+
+def copies(gpu: Gpu, size: int) -> dict[str, float]:
+    """Pinned memory shows what the bus can do, pageable memory what a plain program gets."""
+
+    def rate(function: str, target: object, source: object) -> float:
+        begun = time.perf_counter()
+        call(gpu.driver, function, target, source, c_size_t(size))
+        call(gpu.driver, "cuCtxSynchronize")
+        return round(size / (time.perf_counter() - begun) / 1e9, 2)
+
+    there, found = gpu.allocate(size), {}
+    hosts = {"pinned": gpu.allocate(size, "cuMemAllocHost_v2"), "pageable": ctypes.create_string_buffer(size)}
+    for kind, here in hosts.items():
+        found[f"{kind}_to_host_gb_s"] = max(rate("cuMemcpyDtoH_v2", here, there) for _ in range(3))
+        found[f"{kind}_to_gpu_gb_s"] = max(rate("cuMemcpyHtoD_v2", there, here) for _ in range(3))
+    return found
+
+
+class Communicator:
+    def __init__(self, gpu: Gpu, library: str) -> None:
+        ctypes.CDLL(library, ctypes.RTLD_GLOBAL)
+        self._nccl = ctypes.CDLL(None)  # as in a linked program, what is preloaded comes first
+        self._gpu, self._numbers, self._handle = gpu, gpu.allocate(8 * NUMBERS), c_void_p()
+        call(self._nccl, "ncclCommInitRank", byref(self._handle), WORLD, self._shared_id(), RANK)
+
+    def _shared_id(self) -> UniqueId:
+        master, unique = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])), UniqueId()
+        while RANK:
+            with suppress(ConnectionRefusedError), socket.create_connection(master) as peer:
+                return UniqueId.from_buffer_copy(peer.recv(ctypes.sizeof(unique), socket.MSG_WAITALL))
+            time.sleep(0.1)
+        call(self._nccl, "ncclGetUniqueId", byref(unique))
+        family = socket.AF_INET6 if ":" in master[0] else socket.AF_INET
+        with socket.create_server(master, family=family) as server:
+            for _ in range(WORLD - 1):
+                with server.accept()[0] as peer:
+                    peer.sendall(bytes(unique))
+        return unique
+
+    def add_up(self, step: int) -> None:
+        """The sum is wrong if a rank is at another step."""
+        numbers, count = self._numbers, c_size_t(NUMBERS)
+        self._gpu.write(numbers, bytes(array("q", [step * (RANK + 1)])) * NUMBERS)
+        call(self._nccl, "ncclAllReduce", numbers, numbers, count, NCCL_INT64, NCCL_SUM, self._handle, None)
+        total = bytes(array("q", [step * WORLD * (WORLD + 1) // 2])) * NUMBERS
+        expect(self._gpu.holds(numbers, total), f"wrong sum at step {step}")
+
+
+def train(gpu: Gpu, size: int, peers: Communicator | None) -> None:
+    noise = os.urandom(PART - 8)
+    parts = list(enumerate(gpu.allocate(PART) for _ in range(size // PART)))
+    for number, part in parts:
+        gpu.write(part, number.to_bytes(8) + noise)
+    counter = gpu.allocate(8)
+    for step in itertools.count(1):
+        gpu.write(counter, step.to_bytes(8))
+        time.sleep(NAP_SECONDS)
+        for number, part in parts[step % SWEEP :: SWEEP]:
+            expect(gpu.holds(part, number.to_bytes(8) + noise), f"wrong GPU memory at step {step}")
+        if peers:
+            peers.add_up(step)
+        expect(gpu.holds(counter, step.to_bytes(8)), f"wrong GPU memory at step {step}")
+        os.write(1, f"{RANK} {step} right\n".encode())
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--mib", type=int, required=True)
+    parser.add_argument("--nccl")
+    parser.add_argument("--spread", action="store_true", help="each rank has its own GPU")
+    parser.add_argument("--copies", action="store_true")
+    options = parser.parse_args()
+    if not options.spread:
+        # NCCL refuses two ranks on one GPU unless they seem to be on different hosts (src/init.cc).
+        os.environ.update(NCCL_HOSTID=f"rank-{RANK}", NCCL_MAX_CTAS="2")
+        os.environ.update(NCCL_NET="Socket", NCCL_SOCKET_IFNAME="lo")
+    gpu = Gpu(int(os.environ["LOCAL_RANK"]) if options.spread else 0)
+    if options.copies:
+        print(json.dumps(copies(gpu, options.mib << 20)))
+    else:
+        train(gpu, options.mib << 20, Communicator(gpu, options.nccl) if options.nccl else None)
+
+
+if __name__ == "__main__":
+    main()

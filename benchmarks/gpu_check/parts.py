@@ -1,0 +1,107 @@
+"""Parts of a take on their own, without criu: a failure then points at NCCL or at the driver."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from verdicts import Facts, StepFailedError
+
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.cut import Cut, Step
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.network.nccl_control import POLL_SECONDS, NcclRanks, described
+from cw_snapshot.snapshot.phases import gpu_copy
+from cw_snapshot.snapshot.preflight import nccl_findings
+from cw_snapshot.snapshot.preflight import rules as preflight
+
+_UP = timedelta(seconds=60)
+_FREEZE = "freeze 600000"
+"""A lease, in milliseconds, that needs no renewal."""
+
+
+@contextmanager
+def communicators_down(tree: Tree, facts: Facts) -> Iterator[None]:
+    """After a failure they stay down: the check discards that job."""
+    ranks, begun = NcclRanks(member.pid for member in tree.living), time.monotonic()
+    if not ranks.pids:
+        raise StepFailedError("no process made its communicator through libcwnccl.so")
+    _cut(ranks)
+    statuses = ranks.tell("down")
+    while any(status["state"] == "going-down" for status in statuses):
+        time.sleep(POLL_SECONDS)
+        statuses = ranks.tell("status")
+    if any(status["state"] != "down" or status["why"] for status in statuses):
+        raise StepFailedError("; ".join(described(statuses)))
+    facts["down_seconds"] = round(time.monotonic() - begun, 3)
+    time.sleep(deadlines.NCCL_WATCHDOG.total_seconds())
+    facts["left_while_down"] = list(map(str, nccl_findings.left(tree)))
+    yield
+    begun = time.monotonic()
+    if failed := ranks.up(deadlines.nccl_resumed(_UP)):
+        raise StepFailedError("; ".join(described(failed)))
+    facts["up_seconds"] = round(time.monotonic() - begun, 3)
+
+
+def _cut(ranks: NcclRanks) -> None:
+    cut = Cut(_UP, _UP)
+    ranks.tell(_FREEZE)
+    while True:
+        told = cut({"": {"statuses": ranks.tell("status")}}, time.monotonic())[""]
+        if told["step"] in (Step.RETRY, Step.FAIL):
+            raise StepFailedError("the ranks reached no cut")
+        if told["step"] == Step.ARM:
+            ranks.tell(f"arm {_UP.seconds * 1000}", told["values"])
+            return
+        ranks.tell(told["step"], told["values"])
+        time.sleep(POLL_SECONDS)
+
+
+def hold(tree: Tree, log: Path, facts: Facts) -> None:
+    """Lock, checkpoint, restore and unlock."""
+    pids = CudaBackend.find(preflight.gather(tree))
+    facts["before"] = seen_of(pids)
+    gpu, limit = CudaBackend(pids, log), gpu_copy(facts["before"]["gpu_bytes"])
+    try:
+        for name, step in (("prepared", gpu.prepare), ("locked", gpu.lock), ("held", gpu.checkpoint)):
+            step(limit)
+            facts[name] = {"state": list(gpu.state().values()), **seen_of(pids)}
+        gpu.unlock(limit)
+    finally:
+        gpu.end(done=False)
+    facts["back"] = {"state": list(gpu.state().values()), **seen_of(pids)}
+    facts["seconds"] = {call: round(value, 3) for call, value in gpu.seconds.items()}
+    copied = facts["before"]["gpu_bytes"] - facts["held"]["gpu_bytes"]
+    for name, call in (("to_host_gb_s", "checkpoint"), ("to_gpu_gb_s", "restore")):
+        facts[name] = round(copied / 1e9 / max(gpu.seconds[call], 1e-6), 2)
+    if facts["held"]["devices"]:
+        raise StepFailedError(f"held processes still have devices: {facts['held']['devices']}")
+    if copied <= 0:
+        raise StepFailedError("no GPU memory became free while the processes were held")
+
+
+def seen_of(pids: Sequence[int]) -> dict[str, Any]:
+    """Memory and devices of processes, in bytes; and how much of it a fork would not copy, or would wipe."""
+    devices: dict[str, int] = {}
+    unforked: dict[str, int] = {}
+    resident: dict[str, int] = {}
+    for pid in pids:
+        status = procfs.status(pid)
+        for name in ("RssAnon", "RssFile", "RssShmem"):
+            resident[name] = resident.get(name, 0) + procfs.status_bytes(status, name)
+        names = [d.target for d in procfs.descriptors(pid)] + [m.name for m in procfs.mappings(pid)]
+        for name in names:
+            if name.startswith("/dev/nvidia"):
+                devices[name] = devices.get(name, 0) + 1
+        for (start, end), flags in procfs.vm_flags(pid).items():
+            for flag in {"dc", "wf"} & set(flags.split()):
+                unforked[flag] = unforked.get(flag, 0) + end - start
+    used = sum(gpu.used for gpu in gpu_inventory.read())
+    return {"gpu_bytes": used, "resident": resident, "devices": devices, "not_forked": unforked}

@@ -1,0 +1,184 @@
+"""The steps of the check, in their order (docs/gpu-evidence.md)."""
+
+from __future__ import annotations
+
+import json
+import os
+import platform
+import re
+import subprocess
+import sys
+import time
+from argparse import Namespace
+from contextlib import nullcontext, suppress
+from dataclasses import asdict
+from functools import partial
+from importlib.metadata import version
+from pathlib import Path
+
+import parts
+from trainings import Training, Trainings
+from verdicts import Facts, StepFailedError, Verdicts
+
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.native import program
+
+GROUPS = ("nccl", "gpu", "torch", "gpus", "nodes")
+_HERE = Path(__file__).resolve().parent
+_JOB = (sys.executable, "-I", "-B", _HERE / "gpu_job.py")
+_TORCH_STEPS = 5000
+"""Of the undisturbed training: more than the other gets to."""
+_DRIVERS_OWN = 16 << 20
+"""That may be in use more or less on an idle GPU, when the driver has started anew."""
+_MACHINE = "driver_version,persistence_mode,pcie.link.gen.max,pcie.link.width.max"
+_PCIE_GB_S = {3: 0.985, 4: 1.969, 5: 3.938, 6: 7.563}
+"""Of one lane, one way, by generation."""
+_WHEELS_NCCL = """import os, sys
+files = (os.path.join(folder, "nvidia/nccl/lib/libnccl.so.2") for folder in sys.path if folder)
+print(next(filter(os.path.exists, files), ""))"""
+_SYSTEMS_NCCL = "import ctypes; print(ctypes.CDLL('libnccl.so.2')._name)"
+_TORCH = "import sys, torch; print(sys.executable if torch.cuda.is_available() else '')"
+_NO_NCCL = "no NCCL was found: pass --nccl or --python"
+
+
+def _printed(*command: str | Path) -> str:
+    """What a program prints; nothing if it is missing or hangs."""
+    with suppress(OSError, subprocess.TimeoutExpired):
+        return subprocess.run(
+            command, capture_output=True, text=True, check=False, timeout=120
+        ).stdout.strip()
+    return ""
+
+
+class Check:
+    def __init__(self, options: Namespace, jobs: Trainings, verdicts: Verdicts) -> None:
+        self._options, self._jobs, self._do = options, jobs, verdicts.do
+        self._idle: dict[str, int] = {}
+        """Bytes in use on each GPU before anything was done."""
+        self._mib = 64
+        """GPU memory of the largest job; a rank of any other has an eighth."""
+        self._library = (
+            options.nccl
+            or _printed(options.python, "-c", _WHEELS_NCCL)
+            or _printed(sys.executable, "-c", _SYSTEMS_NCCL)
+        )
+        self._no_nccl = "" if self._library else _NO_NCCL
+
+    def run(self) -> None:
+        self._do("machine", self._machine)
+        groups = (self._nccl, self._one_gpu, self._torch, self._all_gpus, self._nodes)
+        for name, group in zip(GROUPS, groups, strict=True):
+            if name in (self._options.only or GROUPS):
+                group()
+        self._do("nothing is left", self._clean)
+
+    def _job(self, *options: str) -> list[str | Path]:
+        return [*_JOB, "--mib", str(self._mib // 8), *options]
+
+    def _nccl(self) -> None:
+        command = self._job("--nccl", self._library)
+        alone = partial(self._parts, Training("nccl1", command), down=True)
+        self._do("NCCL, one rank: down, held and up", alone, self._no_nccl)
+        self._ladder("NCCL, two ranks on one GPU", Training("nccl2", command, 2), self._no_nccl)
+
+    def _one_gpu(self) -> None:
+        large, small = Training("held", [*_JOB, "--mib", str(self._mib)]), Training("taken", self._job())
+        self._do("copies without us", self._copies)
+        self._do("undisturbed training", partial(self._jobs.run, large))
+        self._do("held and brought back", partial(self._parts, large))
+        self._do("two ranks held together", partial(self._parts, Training("ranks", self._job(), 2)))
+        self._snapshot("", small, "")
+
+    def _torch(self) -> None:
+        python = _printed(self._options.python, "-c", _TORCH)
+        lacks = "" if python else f"{self._options.python} has no torch that sees a GPU: pass --python"
+        command, losses = [python, _HERE / "gpu_train.py", str(self._mib // 8)], {}
+
+        def undisturbed(_: Facts) -> None:
+            self._jobs.use(Training("undisturbed", [*command, "0"]))
+            losses.update((step, loss) for _, step, loss in self._jobs.goes_on(_TORCH_STEPS))
+
+        self._do("torch: undisturbed training", undisturbed, lacks)
+        self._snapshot("torch: ", Training("torch", [*command, "0.05"], losses=losses), lacks)
+
+    def _spread(self, name: str, nodes: list[str]) -> Training:
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+        ranks = len(visible.split(",")) if visible else len(self._idle)
+        return Training(name, self._job("--nccl", self._library, "--spread"), ranks, nodes)
+
+    def _all_gpus(self) -> None:
+        training = self._spread("gpus", [])
+        self._ladder("NCCL, all GPUs", training, self._no_nccl if training.ranks > 1 else "needs two GPUs")
+
+    def _nodes(self) -> None:
+        training = self._spread("nodes", self._options.nodes)
+        self._ladder(
+            "NCCL, several nodes", training, self._no_nccl if training.nodes else "needs --nodes", local=False
+        )
+
+    def _ladder(self, title: str, training: Training, lacks: str, *, local: bool = True) -> None:
+        """Each step adds one thing that can fail."""
+        self._do(f"{title}: sums", partial(self._jobs.run, training), lacks)
+        if local:
+            self._do(f"{title}: down and up", partial(self._parts, training, down=True, held=False), lacks)
+            self._do(f"{title}: down, held and up", partial(self._parts, training, down=True), lacks)
+        self._snapshot(f"{title}: ", training, lacks)
+
+    def _snapshot(self, title: str, training: Training, lacks: str) -> None:
+        self._do(f"{title}take", partial(self._jobs.take, training), lacks)
+        self._do(f"{title}kill and restore", partial(self._jobs.restore, training), lacks)
+
+    def _parts(self, training: Training, facts: Facts, *, down: bool = False, held: bool = True) -> None:
+        self._jobs.use(training)
+        with parts.communicators_down(self._jobs.tree(), facts) if down else nullcontext():
+            if held:
+                parts.hold(self._jobs.tree(), self._jobs.evidence / "cw-gpu.log", facts)
+        self._jobs.goes_on()
+
+    def _machine(self, facts: Facts) -> None:
+        facts |= {"cw-snapshot": version("cw-snapshot"), "nccl": self._library}
+        gpus = gpu_inventory.read()
+        facts["gpus"] = [asdict(gpu) for gpu in gpus]
+        self._idle = {gpu.uuid: gpu.used for gpu in gpus}
+        host = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
+        self._mib = facts["mib"] = min(16 << 30, host // 4, *((g.total - g.used) // 2 for g in gpus)) >> 20
+        told = _printed("nvidia-smi", f"--query-gpu={_MACHINE}", "--format=csv,noheader,nounits")
+        facts |= dict(zip(_MACHINE.split(","), map(str.strip, told.split("\n")[0].split(",")), strict=False))
+        with suppress(ValueError, KeyError):
+            lane = _PCIE_GB_S[int(facts["pcie.link.gen.max"])]
+            facts["pcie_gb_s"] = round(lane * int(facts["pcie.link.width.max"]), 1)
+        (self._jobs.evidence / "topology.txt").write_text(_printed("nvidia-smi", "topo", "-m"))
+        facts["rdma"] = sorted(path.name for path in Path("/sys/class/infiniband").glob("*"))
+        facts["cw-gpu"] = _printed(program("cw-gpu"), "driver")
+        cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+        facts["machine"] = {
+            "cpu": cpu[1] if cpu else platform.machine(),
+            "cores": os.cpu_count(),
+            "memory_gib": round(procfs.meminfo()["MemTotal"] / (1 << 30), 1),
+            "kernel": platform.release(),
+            "criu": find_criu().version_text,
+            "load": os.getloadavg()[0],
+        }
+        self._jobs.make_repository()
+        findings = self._jobs.command("doctor", may_fail=True)["findings"]
+        facts["doctor"] = [finding for finding in findings if finding["severity"] != "ok"]
+        if failed := [f["what"] for f in findings if f["severity"] == "refusal"]:
+            raise StepFailedError("; ".join(failed))
+
+    def _copies(self, facts: Facts) -> None:
+        self._jobs.stop()
+        done = subprocess.run(self._job("--copies"), capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise StepFailedError(done.stderr[-2000:])
+        facts |= json.loads(done.stdout)
+
+    def _clean(self, facts: Facts) -> None:
+        self._jobs.stop()
+        while True:
+            fuller = [g.uuid for g in gpu_inventory.read() if g.used > self._idle[g.uuid] + _DRIVERS_OWN]
+            facts["left"] = self._jobs.left() + [f"memory on {uuid}" for uuid in fuller]
+            if not facts["left"]:
+                return
+            time.sleep(0.5)
