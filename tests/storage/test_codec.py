@@ -2,6 +2,8 @@ from __future__ import annotations
 
 import inspect
 import struct
+import subprocess
+import sys
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -173,3 +175,11 @@ def test_frames_that_lie_elsewhere() -> None:
 def test_any_bytes(frame: bytes, size: int, codec: Codec) -> None:
     with suppress(ValueError):
         decompressed(frame, codec, size)
+
+
+def test_exiting_frees_no_context_that_a_thread_may_use() -> None:
+    program = """from cw_snapshot.storage import codec
+codec.LIBRARY.ZSTD_freeDCtx = lambda _: print("freed")
+codec.Decompressor()
+in_use = codec.Decompressor()"""
+    assert subprocess.check_output([sys.executable, "-c", program]) == b"freed\n"
