@@ -78,7 +78,7 @@ class Trainings:
                 print("#", *words, f"\n{done.stdout}{done.stderr}exit status {done.returncode}\n", file=log)
         if done.returncode and not may_fail:
             kind = RefusedError if done.returncode == ExitCode.REFUSED else StepFailedError
-            raise kind(f"{words[0]}: {(done.stderr or done.stdout).strip()}")
+            raise kind(f"{words[0]}: {done.stderr.split('cw-snapshot: ', 1)[-1].strip()}")
         return json.loads(done.stdout or "{}")
 
     def use(self, training: Training) -> None:
