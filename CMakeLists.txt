@@ -29,7 +29,6 @@ file(WRITE ${CMAKE_BINARY_DIR}/VERSION "${version}\n")
 install(FILES ${CMAKE_BINARY_DIR}/VERSION DESTINATION cw_snapshot/native)
 
 add_subdirectory(criu_cow_c)
-include(criu_cow_c/routes.cmake)
 add_subdirectory(cuda_ckpt_c)
 add_subdirectory(nccl_ckpt_c)
 add_subdirectory(nccl_net_c)

@@ -18,7 +18,7 @@ from cw_snapshot.errors import ExitCode
     ExitCode.NOT_FOUND,
     ExitCode.INTEGRITY,
     ExitCode.UNREACHABLE,
-    meanings={ExitCode.REFUSED: "the folder exists, or has too little room; nothing was written"},
+    meanings={ExitCode.REFUSED: "the folder exists or is too small, or plain criu can't restore the job"},
 )
 @settings_options("repository", "threads")
 @click.option("--node", "nodes", multiple=True, metavar="NODE", help="Only this node; may be repeated.")

@@ -27,6 +27,10 @@ install(TARGETS cw-rewind RUNTIME DESTINATION cw_snapshot/native)
 
 add_executable(cw-keeper keeper.c)
 
-add_executable(cw-guard guard.c plan.c repair.c repair_files.c tables.c tasks.c inject.c journal.c)
+add_executable(cw-routes routes.c connections.c tables.c)
+target_link_libraries(cw-routes PRIVATE ${CMAKE_DL_LIBS})
+install(TARGETS cw-routes RUNTIME DESTINATION cw_snapshot/native)
+
+add_executable(cw-guard guard.c connections.c plan.c repair.c repair_files.c tables.c tasks.c inject.c journal.c)
 
 install(TARGETS cw-guard cw-init cw-keeper cw-ranks RUNTIME DESTINATION cw_snapshot/native)
