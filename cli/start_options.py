@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.node.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.records.jobs import check_identity
 from cw_snapshot.coordinator.settings import parse_variables
 from cw_snapshot.errors import UsageError
-from cw_snapshot.snapshot.gpu.environment import for_snapshots
+from cw_snapshot.snapshot.gpu.environment import for_snapshots, why_no_preload
 
 _OPTIONS = (
     click.option("--job-id", required=True, help="The job's name, used to find its snapshots."),
@@ -100,6 +100,17 @@ def parse_labels(texts: tuple[str, ...]) -> dict[str, str]:
     return labels
 
 
+def _gpu_note(job: str, *, on_nodes: bool) -> str:
+    if on_nodes:
+        preload = "each node preloads libcwnccl.so if it can"
+    elif why := why_no_preload():
+        preload = f"no library is preloaded, so a job with NCCL can't be taken: {why}"
+    else:
+        preload = "libcwnccl.so is preloaded"
+    added = map("=".join, for_snapshots(job, 0, caller_environment()).items())
+    return " ".join(["set for snapshots of its GPUs:", *added, f"({preload})"])
+
+
 def tell_start(request: StartRequest, *, on_nodes: bool) -> None:
     """Report the variables set for a GPU job, and the variables and input that a job does not get."""
     if dropped := withheld(caller_environment(), request.pass_env):
@@ -108,8 +119,7 @@ def tell_start(request: StartRequest, *, on_nodes: bool) -> None:
             "store. If it needs them, give --pass-env NAME or --pass-env 'AWS_*'"
         )
     if request.gpu:
-        added = map("=".join, for_snapshots(request.job, 0, caller_environment()).items())
-        note(" ".join(["set for snapshots of its GPUs:", *added, "(libcwnccl.so is preloaded)"]))
+        note(_gpu_note(request.job, on_nodes=on_nodes))
     lost = f"{request.stdin.file}, which the nodes may not have" if request.stdin.file else ""
     if lost := request.stdin.lost or (lost if on_nodes else ""):
         note(

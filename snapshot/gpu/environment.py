@@ -43,6 +43,16 @@ def for_snapshots(job: str, tree: int, environment: Mapping[str, str]) -> dict[s
     return {name: value for name, value in wanted.items() if name not in environment}
 
 
+def why_no_preload() -> str:
+    """Why this node can't preload libcwnccl.so, with the fix. Empty if it can."""
+    library = native.nccl_library()
+    if not library.is_file():
+        return f"{library} is missing; reinstall cw-snapshot"
+    if {" ", ":"} & set(str(library)):  # ld.so(8): they separate entries, and can't be escaped
+        return f"{library} has a space or colon in its path; install cw-snapshot elsewhere"
+    return ""
+
+
 def with_libraries(environment: Mapping[str, str]) -> dict[str, str]:
     """A GPU job's environment with this node's NCCL libraries.
 
@@ -51,11 +61,14 @@ def with_libraries(environment: Mapping[str, str]) -> dict[str, str]:
     job = {name: value for name, value in environment.items() if name != WANTS_LIBRARIES}
     library = native.nccl_library()
     # Every program of the job would complain. Without the library, a take refuses living communicators.
-    if not library.is_file() or {" ", ":"} & set(str(library)):
+    if why_no_preload():
         return job
     # First, because the user may preload NCCL itself. A job that a job starts must not get two of ours.
     theirs = job.get("LD_PRELOAD", "").replace(":", " ").split()
-    job["LD_PRELOAD"] = ":".join([str(library), *(p for p in theirs if not p.endswith(f"/{library.name}"))])
+    preloads = [str(library), *(p for p in theirs if not p.endswith(f"/{library.name}"))]
+    # AddressSanitizer ends a program in which it is not the first library.
+    preloads.sort(key=lambda p: not p.rpartition("/")[2].startswith(("libasan.so", "libclang_rt.asan")))
+    job["LD_PRELOAD"] = ":".join(preloads)
     job.setdefault("VLLM_NCCL_SO_PATH", str(library.with_name("libcwnccl-named.so")))
     return job
 

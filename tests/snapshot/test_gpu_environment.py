@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.cli.start_options import _gpu_note
 from cw_snapshot.coordinator.lead.cluster_jobs import _start_request
 from cw_snapshot.coordinator.node.start import StartRequest
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob
@@ -27,3 +28,20 @@ def test_the_node_names_the_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert job["VLLM_NCCL_SO_PATH"] == f"{tmp_path}/libcwnccl-named.so"
     assert WANTS_LIBRARIES not in job
     assert with_libraries({"VLLM_NCCL_SO_PATH": "mine"})["VLLM_NCCL_SO_PATH"] == "mine"
+    sanitized = with_libraries({"LD_PRELOAD": "/lib/libasan.so.8 libnccl.so.2"})
+    assert sanitized["LD_PRELOAD"] == f"/lib/libasan.so.8:{tmp_path}/libcwnccl.so:libnccl.so.2"
+
+
+@pytest.mark.parametrize(
+    ("file", "told"),
+    [("a/libcwnccl.so", "so is preloaded"), ("a b/libcwnccl.so", "a space"), ("a/other", "is missing")],
+)
+def test_run_says_what_it_did(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file: str, told: str) -> None:
+    library = tmp_path / file
+    library.parent.mkdir()
+    library.touch()
+    library.with_name("cw-init").touch()
+    monkeypatch.setenv("CW_SNAPSHOT_NATIVE_DIR", str(library.parent))
+    note = _gpu_note("llama", on_nodes=False)
+    assert told in note
+    assert ("libcwnccl.so is preloaded" in note) == ("LD_PRELOAD" in with_libraries({}))
