@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 
 from cw_snapshot.coordinator.node.gpu_take import GpuTakeWork
@@ -25,6 +24,7 @@ from cw_snapshot.snapshot.network.nccl_control import (
     NcclRanks,
     Status,
     described,
+    polls,
 )
 from cw_snapshot.snapshot.preflight import nccl_findings
 
@@ -65,14 +65,14 @@ class NcclTakeWork(GpuTakeWork):
         super().__init__(order, place)
         assert order.nccl is not None
         self._limit = self._up_limit = order.nccl
-        self._lease = min(deadlines.NCCL_LEASE, order.nccl)
+        self._lease = deadlines.nccl_lease(order.nccl)
         self._ranks = NcclRanks(())
         self._marks: dict[str, float] = {}
         """CLOCK_MONOTONIC of the points reached."""
         self._destroying = False
         self._lost: NcclLostError | None = None
-        self._held = threading.Event()
-        self._renewing = threading.Thread(target=self._renew, name="lease", daemon=True)
+        self._cause: list[str] = []
+        self._renewing = ExitStack()
 
     def _work(self) -> dict[Phase, Callable[[], Facts]]:
         return {**super()._work(), Phase.CUT: self._cut, Phase.DOWN: self._down, Phase.UP: self._up}
@@ -85,13 +85,18 @@ class NcclTakeWork(GpuTakeWork):
 
     def _freeze(self) -> list[Status]:
         self._ranks, self._marks = self._find_ranks(), {"frozen": time.monotonic()}
-        return self._ranks.tell(f"freeze {_ms(self._lease)}")
+        statuses = self._ranks.tell(f"freeze {_ms(self._lease)}")
+        self._keep_waiting()
+        return statuses
+
+    def _keep_waiting(self) -> None:
+        self._renewing.close()
+        self._renewing.enter_context(self._ranks.renewed(self._lease / 5))
 
     def _cut(self) -> Facts:
         alone = Cut(*deadlines.cut_tries(self._limit))
         confer = self._place.confer or (lambda report: alone({"": report}, time.monotonic())[""])
         statuses = self._freeze()
-        self._renewing.start()
         while True:
             _expect(statuses, "frozen")
             told = confer({"statuses": statuses})
@@ -114,21 +119,12 @@ class NcclTakeWork(GpuTakeWork):
         self._marks["cut"] = self.stopped_since
         return {}
 
-    def _renew(self) -> None:
-        while not self._held.wait(self._lease.total_seconds() / 5):
-            self._ranks.tell_each("renew")
-
-    def _stop_renewing(self) -> None:
-        self._held.set()
-        if self._renewing.is_alive():
-            self._renewing.join()
-
     def _down(self) -> Facts:
         self._destroying = True
-        statuses, deadline = self._ranks.tell("down"), time.monotonic() + self._limit.total_seconds()
-        while any(status["state"] == "going-down" for status in statuses) and time.monotonic() < deadline:
-            time.sleep(POLL_SECONDS)
-            statuses = self._ranks.tell("status")
+        for _ in polls(self._limit):
+            statuses = self._ranks.tell("down")
+            if all(status["state"] != "going-down" for status in statuses):
+                break
         _expect(statuses, "down")
         if late := set(self._find_ranks().pids) - set(self._ranks.pids):
             raise NcclFailedError(pid=min(late), why="it made its first communicator during the take")
@@ -151,9 +147,15 @@ class NcclTakeWork(GpuTakeWork):
         return super()._lock()
 
     def _hold(self) -> Facts:
-        self._stop_renewing()  # a held rank's lease stands still, and criu can't dump a waiting caller
+        self._renewing.close()  # a held rank's lease stands still, and criu can't dump a waiting caller
         _expect(self._ranks.tell("renew"), "down")
         return super()._hold()
+
+    def _skeleton(self) -> Facts:
+        # A snapshot that lacks a rank could never be restored, yet it would be the latest.
+        if gone := set(self._ranks.pids) - {member.pid for member in self._taking.tree.living}:
+            raise NcclFailedError(pid=min(gone), why="it has exited")
+        return super()._skeleton()
 
     def _up(self) -> Facts:
         if not self._ranks.pids:
@@ -176,32 +178,42 @@ class NcclTakeWork(GpuTakeWork):
         if not (self._destroying or others_may_be_down):
             self._ranks.tell_each("thaw")
         left = self._ranks.up(deadlines.nccl_resumed(self._up_limit))
-        self._ranks = NcclRanks(())
         if any(status["state"] == "lost" for status in left):
+            self._keep_waiting()  # a job that learns of the loss exits, and takes its shadows along
             self._lost = NcclLostError(job=self._order.job, evidence=described(left))
         elif left:
             what, fix = "ranks have not confirmed that NCCL works again", "check that the job makes steps"
             self._taking.notes.append(
                 Finding("nccl-waits", Severity.WARNING, what, "; ".join(described(left)), fix)
             )
+        self._ranks = NcclRanks(())
 
     def _conclude(self) -> None:
         self._resume()
+        self._renewing.close()
         lost, self._lost = self._lost, None
         if lost is not None:
             with suppress(CwError):
                 if not self._job_ended():
                     trees.kill(trees.find(self._root).members)
+            lost.evidence += self._cause
             raise lost
 
     def finish(self, *, durable: bool) -> None:
+        self._renewing.close()
         super().finish(durable=durable)
         if not self.report.stopped_job:
             self._conclude()
 
     def undo(self, error: BaseException | None = None) -> None:
-        self._stop_renewing()
+        self._renewing.close()
         super().undo(error)  # if the GPUs don't come back, the lease waits for them
+        if isinstance(error, CwError) and not isinstance(error, NcclLostError):
+            self._cause = [f"before that: {error.message}", *error.evidence]
+        if self._place.confer is None:
+            self._conclude()
+
+    def rejoin(self) -> None:
         self._conclude()
 
     def explain(self, error: BaseException) -> BaseException:

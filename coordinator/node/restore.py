@@ -37,7 +37,7 @@ from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.memory.family_staging import is_worth_staging
 from cw_snapshot.snapshot.network import old_addresses
 from cw_snapshot.snapshot.network.addresses import AddressMap
-from cw_snapshot.snapshot.network.nccl_control import NcclRanks, described
+from cw_snapshot.snapshot.network.nccl_control import NcclFailedError, NcclRanks, described
 from cw_snapshot.snapshot.privileges import uids_of
 from cw_snapshot.snapshot.restore import NodeRestore
 from cw_snapshot.storage.head_start import HeadStart
@@ -254,9 +254,16 @@ class RestoreWork(Work):
         with suppress(procfs.ProcessGoneError, trees.TreeGoneError):  # it may end at once
             ranks = NcclRanks(member.pid for member in trees.find(record.root_pid).living)
             if new := self._order.addresses:
-                ranks.readdress(new.own, new.peers, new.endpoints)
-            if left := ranks.up(deadlines.GPU):  # they keep the time limit of their take
+                try:
+                    ranks.readdress(new.own, new.peers, new.endpoints)
+                except NcclFailedError as error:
+                    raise NcclNotRestoredError(
+                        evidence=["pid {pid}: {why}".format(**error.fields)]
+                    ) from error
+            left = ranks.up(deadlines.GPU)  # they keep the time limit of their take
+            if any(status["state"] != "gone" for status in left):
                 raise NcclNotRestoredError(evidence=described(left))
+            self._restoring[0].notes += [f"NCCL was not confirmed: {line}" for line in described(left)]
 
     def finish(self, *, durable: bool) -> None:
         """After the last phase there is nothing more to do."""

@@ -70,6 +70,10 @@ class Work(ABC):
     def undo(self, error: BaseException | None = None) -> None:
         """Resume a taken tree, or kill a half-restored one. Raises if the job was harmed."""
 
+    def rejoin(self) -> None:  # noqa: B027
+        """Under an agent: the rest of :meth:`undo`, which waits for other members. It follows this member's
+        vote, or they would not know. Raises if the job was harmed."""
+
     def hear(self, facts: Facts) -> None:  # noqa: B027
         """Take note of what other members have reported, before the phase that needs it."""
 

@@ -170,7 +170,7 @@ class Worker:
 
     def _react(self, work: Work, *reactions: Reaction | None) -> None:
         told: dict[str, Any] = {}
-        pending = list(reactions)
+        pending, undone = list(reactions), False
         while pending:
             reaction = pending.pop(0)
             if isinstance(reaction, Vote):
@@ -181,6 +181,7 @@ class Worker:
                         work.settle()
                     else:
                         work.undo(self._error)
+                        undone = True
                 except Exception as worse:
                     self._error = worse
                     if not pending:  # no later vote would report it
@@ -193,6 +194,14 @@ class Worker:
                     self._error = error
                     why_not = error.message if isinstance(error, CwError) else repr(error)
                 pending = [*self._member.done(reaction.phase, why_not), *pending]
+        if undone:
+            self._rejoin(work)
+
+    def _rejoin(self, work: Work) -> None:
+        try:
+            work.rejoin()
+        except Exception as worse:
+            self.refuse(Phase.ABORT, worse)
 
     def _vote(self, vote: Vote, told: dict[str, Any]) -> None:
         if vote.yes:

@@ -148,6 +148,11 @@ def cut_tries(nccl_timeout: timedelta) -> tuple[timedelta, timedelta]:
     return nccl_timeout / 30, nccl_timeout
 
 
+def nccl_lease(nccl_timeout: timedelta) -> timedelta:
+    """Well within UP's limit, because ranks whose worker has died come that much later than their peers."""
+    return min(NCCL_LEASE, nccl_timeout / 2)
+
+
 def nccl_up(nccl_timeout: timedelta, gpu_bytes: int) -> timedelta:
     """How long a rank waits for its peers in UP. After an abort, they may still be copying GPU memory to
     the host and back, at 1 GB/s."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -27,6 +28,7 @@ _FIELDS = {
     "verbs": bool,
 }
 POLL_SECONDS = 0.01
+_LONGEST_POLL_SECONDS = 0.2
 
 
 class NcclFailedError(CwError):
@@ -77,22 +79,33 @@ class NcclRanks:
 
     def tell_each(self, command: str) -> list[Status]:
         """As :meth:`tell`, but one that fails has the state `silent`, or `gone` if it has exited."""
-        found = []
-        for pid in self.pids:
-            try:
-                found.append(_ask(pid, command))
-            except NcclFailedError as error:
-                state = "silent" if plugin_control.control_socket(pid, _KIND) else "gone"
-                found.append({"pid": pid, "state": state, "why": error.fields["why"]})
-        return found
+        return [_try(pid, command) for pid in self.pids]
+
+    @contextmanager
+    def renewed(self, every: timedelta) -> Iterator[None]:
+        """Keep their lease from running out."""
+        over = threading.Event()
+
+        def renew() -> None:
+            while not over.wait(every.total_seconds()):
+                self.tell_each("renew")
+
+        thread = threading.Thread(target=renew, name="lease", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            over.set()
+            thread.join()
 
     def up(self, limit: timedelta) -> list[Status]:
         """Let all continue, with new communicators if need be. Returns the statuses of those that don't."""
-        deadline = time.monotonic() + limit.total_seconds()
-        while left := [s for s in self.tell_each("resume") if s["state"] not in ("running", "gone")]:
-            if any(status["state"] == "lost" for status in left) or time.monotonic() > deadline:
+        left: list[Status] = [{"pid": pid} for pid in self.pids]
+        for _ in polls(limit):
+            left = [s for old in left if (s := _try(old["pid"], "resume"))["state"] != "running"]
+            states = {status["state"] for status in left}
+            if "lost" in states or states <= {"gone"}:
                 break
-            time.sleep(POLL_SECONDS)
         return left
 
     def readdress(
@@ -118,6 +131,23 @@ def _by_port(endpoints: Mapping[str, str]) -> dict[str, str]:
 
 def described(statuses: Iterable[Status]) -> list[str]:
     return [f"pid {s['pid']} is {s['state']}" + (f": {s['why'][:300]}" if s["why"] else "") for s in statuses]
+
+
+def polls(limit: timedelta) -> Iterator[None]:
+    """Paces a loop until the limit. A long wait costs few questions, and is overslept by at most a tenth."""
+    begun = time.monotonic()
+    yield
+    while (waited := time.monotonic() - begun) < limit.total_seconds():
+        time.sleep(min(max(POLL_SECONDS, waited / 10), _LONGEST_POLL_SECONDS))
+        yield
+
+
+def _try(pid: int, line: str) -> Status:
+    try:
+        return _ask(pid, line)
+    except NcclFailedError as error:
+        state = "silent" if plugin_control.control_socket(pid, _KIND) else "gone"
+        return {"pid": pid, "state": state, "why": error.fields["why"]}
 
 
 def _ask(pid: int, line: str) -> Status:

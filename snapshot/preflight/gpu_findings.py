@@ -27,6 +27,8 @@ _IPC = "/dev/shm/cuda.shm."
 _HEARTBEAT = "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"
 _HEARTBEAT_SECONDS = 480
 """torch's default (torch/csrc/distributed/c10d/ProcessGroupNCCL.cpp)."""
+_CALL_SECONDS = 600
+"""torch's default timeout of an NCCL call, whose clock starts before the call waits for a take."""
 _START = "start the job with `cw-snapshot run --gpu`, or with the variables that docs/gpu.md names"
 _COPY_BYTES_PER_SECOND = 1e9
 """The slowest rate that users report."""
@@ -171,6 +173,14 @@ def _about_watchdog(environment: Mapping[str, str], who: str, copied: int) -> It
             f"torch may kill the process after the pause, which can last {pause:.0f} s",
             f"{who} {_HEARTBEAT} is {limit}",
             _START,
+        )
+    elif pause > _CALL_SECONDS:
+        yield Finding(
+            "gpu-watchdog",
+            Severity.WARNING,
+            f"torch counts the pause, which can last {pause:.0f} s, towards an NCCL call's timeout",
+            f"{who} the default is {_CALL_SECONDS} s",
+            "pass a longer `timeout` to init_process_group and new_group",
         )
 
 

@@ -25,7 +25,12 @@ _TRACES = {
         "GPU memory or events are shared outside NCCL",
         "turn off custom all-reduce and symmetric memory, and pass no CUDA tensors to other processes",
     ),
-    "/dev/infiniband/": ("uverbs", "an RDMA device is still open", "start the job with NCCL_IB_DISABLE=1"),
+    "/dev/infiniband/": (
+        "uverbs",
+        "an RDMA device is still open",
+        "start the job with `run --gpu` and without NCCL_IB_DISABLE=0; keep other libraries on TCP "
+        "(UCX_TLS=tcp,self,sysv)",
+    ),
 }
 
 
@@ -39,7 +44,10 @@ def before(findings: Sequence[Finding], statuses: Sequence[Status]) -> list[Find
         return finding.code in mine or (finding.code == _CONNECTIONS and bool(statuses))
 
     what = "the job uses a part of NCCL that can't be recreated"
-    fix = "run it without CUDA graphs around collectives, symmetric memory and NCCL's device API"
+    fix = (
+        "run it without CUDA graphs around collectives, symmetric memory and NCCL's device API; "
+        "docs/internals/nccl-library.md explains the other reasons"
+    )
     refused = [
         Finding("nccl-feature", Severity.REFUSAL, what, f"pid {s['pid']} {str(name)[:100]}", fix)
         for s in statuses
@@ -65,5 +73,6 @@ def left(tree: Tree) -> list[Finding]:
                 name = procfs.read_stat(tid).comm
                 if name.startswith("NCCL") and not name.startswith(_STAYING_THREADS):
                     what = "a thread of NCCL still runs"
-                    found.append(Finding("nccl", Severity.REFUSAL, what, f"{who} {name}", _HIDDEN))
+                    fix = "start the job with NCCL_RAS_ENABLE=0" if name.startswith("NCCL RAS") else _HIDDEN
+                    found.append(Finding("nccl", Severity.REFUSAL, what, f"{who} {name}", fix))
     return found
