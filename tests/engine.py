@@ -44,12 +44,14 @@ def require_criu(variant: Variant) -> None:
     assert works, f"criu does not work here: {printed}"
 
 
-def eventually(what: str, condition: Callable[[], Any], seconds: float = WAIT_SECONDS) -> Any:
+def eventually(
+    what: str, condition: Callable[[], Any], seconds: float = WAIT_SECONDS, pause: float = 0.02
+) -> Any:
     """Wait until a condition holds; returns its value."""
     deadline = time.monotonic() + seconds
     while not (value := condition()):
         assert time.monotonic() < deadline, f"not within {seconds} s: {what}"
-        time.sleep(0.02)
+        time.sleep(pause)
     return value
 
 

@@ -289,7 +289,7 @@ static int train(const char *program)
 int main(int argc, char **argv)
 {
 	int failed = 0;
-	char number[16];
+	char name[20];
 
 	if (argc != 4 && argc != 6)
 		return 2;
@@ -299,8 +299,9 @@ int main(int argc, char **argv)
 	setlinebuf(stdout);
 	for (int left = argc == 6 ? atoi(argv[5]) : size; left--; rank++)
 		if (!fork()) {
-			snprintf(number, sizeof(number), "%d", rank);
-			setenv("RANK", number, 1);
+			snprintf(name, sizeof(name), "rank-%d", rank);
+			pthread_setname_np(pthread_self(), name);
+			setenv("RANK", name + strlen("rank-"), 1);
 			return train(argv[1]);
 		}
 	for (int status; wait(&status) > 0;)

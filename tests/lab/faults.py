@@ -2,14 +2,15 @@
 
 Run as `python faults.py agent FAULTS WORDS...` it is the agent, and as `python faults.py worker FAULTS FD
 NODE` a worker of it. FAULTS is a file: empty, or one fault for the next operation as
-`NODE VICTIM SIDE PHASE`.
+`NODE VICTIM SIDE PHASE`. `python faults.py local FAULTS WORDS...` is a take without agents, whose NODE is
+`local` and whose worker is the command.
 `python faults.py command VICTIM SIDE PHASE WORDS...` is a command of the coordinator that is killed,
 stopped or asked to end (`kill`, `hang`, `term`), or waits so long (`wait=SECONDS`), before a phase is told or
 when the first node has done it; or before or after `commit`. `late=PID:SECONDS` stops that process, an
 agent, for so long before the phase is told.
 
 - VICTIM: `worker`, `agent`, `guard`, `criu` or `all` but criu is killed, `hang` stops the worker,
-  `agent-hang` the agent, and `cut` takes the node's management NIC down;
+  `agent-hang` the agent, and `cut` takes the node's management NIC down; `pid=PID` kills that process,
   `every=NAME` kills the node's processes of that name, and `cut-data` drops all on its first NIC;
 - SIDE: `before`, `after`, or `in=SECONDS` after the phase has begun;
 - PHASE: one of the barrier's.
@@ -77,6 +78,8 @@ def strike(victim: str, work: Any) -> bool:
         match victim.partition("=")[0]:
             case "every":
                 return kill_every(victim.partition("=")[2])
+            case "pid":
+                os.kill(int(victim.partition("=")[2]), signal.SIGKILL)
             case "cut-data":
                 subprocess.run(["nft", _CUT], check=True)
             case "all" if not hasattr(work, "_node"):
@@ -213,6 +216,11 @@ def main(words: Sequence[str]) -> int:
     if kind == "command":
         arrange_command(faults, rest[0], rest[1])
         cli.arguments = lambda: rest[2:]
+    elif kind == "local":
+        from cw_snapshot.coordinator.node.take import TakeWork
+
+        arrange(TakeWork, Path(faults), kind)
+        cli.arguments = lambda: rest
     else:
         from cw_snapshot.coordinator.node import agent
 
