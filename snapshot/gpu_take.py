@@ -115,12 +115,13 @@ class GpuNodeTake(NodeTake):
         self._begun = time.monotonic()
         self._gpu.lock(LOCK)
         self._locked = time.monotonic()
+        # Not before the lock: until then the job may allocate more. And not in hold(), which must hold
+        # the threads at once: nvidia-smi can take longer than the lease of NCCL's ranks.
+        self._gpus = self._gpu.inventory()
+        self._copy = self._copy_limit()
 
     def hold(self) -> None:
         """Move GPU memory into host memory."""
-        # Not before the lock: until then the job may allocate more.
-        self._gpus = self._gpu.inventory()
-        self._copy = self._copy_limit()
         self._gpu.checkpoint(self._copy)
         if left := self._gpu.find(preflight.gather(self.tree)):
             what = "still has a GPU's device files open; criu can't dump them"

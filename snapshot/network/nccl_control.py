@@ -34,7 +34,8 @@ _LONGEST_POLL_SECONDS = 0.2
 class NcclFailedError(CwError):
     """NCCL's communicators in process {pid} could not be taken down: {why}
 
-    Fix: see the job's log, with NCCL_DEBUG=WARN; then take again.
+    Fix: see the job's log, with NCCL_DEBUG=WARN; then take again. If a rank has exited, stop the job and
+    restore its last snapshot.
     """
 
     exit_code = ExitCode.ABORTED

@@ -6,13 +6,15 @@ import json
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
 
+from cw_snapshot.snapshot.network.nccl_control import NcclRanks
 from tests.engine import COMMAND, Done, Engine
-from tests.fake_gpu import OTHER_GPU
+from tests.fake_gpu import GPU, OTHER_GPU
 from tests.fake_nccl.harness import JOB, PHASES, TAKE, NcclJob, nccl_job, slow
 from tests.lab.faulty import FAULTS
 
@@ -70,6 +72,25 @@ def test_many_takes(job: NcclJob, program: str) -> None:
     for _ in range(8):
         job.take()
     job.ends_well()
+
+
+def test_ranks_stay_down_while_nvidia_smi_is_slow(job: NcclJob) -> None:
+    job.hurry(10)
+    job.start("dp")
+    smi, asked = job.driver_faults.with_name("nvidia-smi"), job.engine.folder / "asked"
+    quick = smi.read_text()
+    with while_down(job) as take:
+        smi.write_text(
+            quick.replace("echo", f"touch {asked}; while [ -e {asked} ]; do sleep 0.2; done; echo")
+        )
+    job.wait("it is asked", asked.exists)
+    time.sleep(6)  # longer than the lease
+    states = {status["state"] for status in NcclRanks(job.processes()).tell("status")}
+    smi.unlink()
+    job.use_gpu(GPU)
+    asked.unlink()
+    assert (states, take.wait()) == ({"down"}, 0)
+    job.trains()
 
 
 def test_an_abort_while_down(job: NcclJob) -> None:
