@@ -108,12 +108,13 @@ class Demo:
         return "\n".join(f"== {path}\n{path.read_text(errors='replace')}" for path in sorted(logs))
 
     def processes(self) -> list[int]:
-        """PIDs of what runs on the nodes but their agents."""
+        """PIDs of what runs on the nodes but their agents and the agents' spawners."""
         for lab in labs.every():  # also with nodes that were destroyed, which `find` does not find
             if lab.name == self.lab:
                 agents = {int(path.read_text()) for path in lab.folder.glob("nodes/*/agent.pid")}
                 nodes = [node.namespace for node in lab.plan.members]
-                return sorted(namespaces.processes(nodes).keys() - agents)
+                found = namespaces.processes(nodes)
+                return sorted(pid for pid in found.keys() - agents if found[pid] != "cw-spawner")
         return []
 
     def destroy(self, *names: str) -> None:

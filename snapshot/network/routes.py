@@ -135,7 +135,8 @@ def _locked(folder: Path, how: int = fcntl.LOCK_EX) -> Iterator[None]:
             try:
                 fcntl.flock(fd, how)
                 if os.fstat(fd).st_nlink:  # else whoever had the lock removed it
-                    yield
+                    with _unless_it_ends(folder):
+                        yield
                     return
             finally:
                 os.close(fd)
@@ -143,6 +144,17 @@ def _locked(folder: Path, how: int = fcntl.LOCK_EX) -> Iterator[None]:
         # When a tree ends, its holder removes the folder under our hands.
         if not isinstance(error, ProcessLookupError | FileNotFoundError) or route_records.lives(folder):
             raise RoutesFailedError(why=error) from error
+
+
+@contextmanager
+def _unless_it_ends(folder: Path) -> Iterator[None]:
+    """A holder cleans up without the lock. A table that we made just afterwards would stay for ever."""
+    lived = route_records.lives(folder)
+    try:
+        yield
+    finally:
+        if lived and not route_records.lives(folder):
+            Holder(folder).remove()
 
 
 def abandoned() -> list[Path]:
