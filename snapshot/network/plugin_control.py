@@ -23,8 +23,9 @@ from typing import Any
 
 from cw_snapshot.errors import CwError
 
-_ROW = re.compile(rb"^(?:\S+ +){6}(\d+) (@cwsnap-([a-z]+)-\d{1,20})$", re.MULTILINE)
-"""Inode, name and kind in /proc/net/unix (proc_net(5)), where other sockets' names may hold any bytes."""
+_ROW = re.compile(rb"^(?:\S+ +){3}00010000 (?:\S+ +){2}(\d+) (@cwsnap-([a-z]+)-\d{1,20})$", re.MULTILINE)
+"""Inode, name and kind in /proc/net/unix (proc_net(5)), where other sockets' names may hold any bytes.
+The flag marks listeners: the connections that they accept have the same name."""
 _LARGEST = 4 << 20
 """Size limit of an answer in bytes: about 30,000 lanes."""
 _DEEPEST = 8

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import socket
 from contextlib import suppress
 
 from hypothesis import given, settings
@@ -9,6 +11,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.protocol.cut import behind, incomplete, raise_targets
 from cw_snapshot.snapshot.network.nccl_control import checked
+from cw_snapshot.snapshot.network.plugin_control import control_socket
 
 ID = "ab" * 8
 COMM = {"id": ID, "rank": 0, "size": 2, "fresh": "0" * 256}
@@ -33,3 +36,16 @@ def test_any_other_is_rejected_or_harmless(field, value):
     if status:
         assert behind(raise_targets({}, [status]), [status]) == [{}]
         assert set("".join([*status["counts"], *incomplete([status])])) <= set("0123456789abcdef:")
+
+
+def test_an_accepted_connection_is_not_taken_for_the_listener():
+    """It has the same name, and may close at any moment."""
+    name = f"cwsnap-nccl-{os.getpid()}"
+    with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as client:
+        listener.bind(f"\0{name}")
+        listener.listen()
+        client.connect(f"\0{name}")
+        with listener.accept()[0]:
+            assert control_socket(os.getpid(), "nccl") == f"@{name}"
+            listener.close()
+            assert control_socket(os.getpid(), "nccl") is None
