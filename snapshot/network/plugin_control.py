@@ -23,9 +23,9 @@ from typing import Any
 
 from cw_snapshot.errors import CwError
 
-_ROW = re.compile(rb"^(?:\S+ +){3}00010000 (?:\S+ +){2}(\d+) (@cwsnap-([a-z]+)-\d{1,20})$", re.MULTILINE)
-"""Inode, name and kind in /proc/net/unix (proc_net(5)), where other sockets' names may hold any bytes.
-The flag marks listeners: the connections that they accept have the same name."""
+_ROW = re.compile(rb"^(?:\S+ +){3}(\S+) +(?:\S+ +){2}(\d+) (@cwsnap-([a-z]+)-\d{1,20})$", re.MULTILINE)
+"""Flags, inode, name and kind in /proc/net/unix (proc_net(5)), where other names may hold any bytes."""
+_LISTENS = b"00010000"
 _LARGEST = 4 << 20
 """Size limit of an answer in bytes: about 30,000 lanes."""
 _DEEPEST = 8
@@ -57,8 +57,11 @@ def _find(pid: int, kind: str) -> tuple[str, str] | None:
     """Inode and name of a process's control socket."""
     with suppress(OSError):
         rows = _ROW.findall(Path(f"/proc/{pid}/net/unix").read_bytes())
-        if names := {inode.decode(): name.decode() for inode, name, its in rows if its.decode() == kind}:
-            return next(((inode, names[inode]) for inode in _sockets(pid) if inode in names), None)
+        if rows := [row for row in rows if row[3].decode() == kind]:
+            held = set(_sockets(pid))
+            # The listener first: connections that it has accepted have its name, and may close any moment.
+            rows.sort(key=lambda row: row[0] != _LISTENS)
+            return next(((i.decode(), name.decode()) for _, i, name, _ in rows if i.decode() in held), None)
     return None
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.protocol.cut import behind, incomplete, raise_targets
 from cw_snapshot.snapshot.network.nccl_control import checked
-from cw_snapshot.snapshot.network.plugin_control import control_socket
+from cw_snapshot.snapshot.network.plugin_control import _find
 
 ID = "ab" * 8
 COMM = {"id": ID, "rank": 0, "size": 2, "fresh": "0" * 256}
@@ -41,11 +41,11 @@ def test_any_other_is_rejected_or_harmless(field, value):
 def test_an_accepted_connection_is_not_taken_for_the_listener():
     """It has the same name, and may close at any moment."""
     name = f"cwsnap-nccl-{os.getpid()}"
+    lower = os.open(os.devnull, os.O_RDONLY)
     with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as client:
         listener.bind(f"\0{name}")
         listener.listen()
         client.connect(f"\0{name}")
+        os.close(lower)
         with listener.accept()[0]:
-            assert control_socket(os.getpid(), "nccl") == f"@{name}"
-            listener.close()
-            assert control_socket(os.getpid(), "nccl") is None
+            assert _find(os.getpid(), "nccl") == (str(os.fstat(listener.fileno()).st_ino), f"@{name}")
