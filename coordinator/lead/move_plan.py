@@ -13,7 +13,7 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.findings import Finding
 
 _FIXED_SECONDS, _PROCESS_SECONDS = 0.2, 0.05
-"""criu's dump and restore, and the phases' round trips (docs/benchmarks.md)."""
+"""Rough estimates for criu's dump and restore and the phases' round trips; not fitted to measurements."""
 _SUMS = (
     "bytes",
     "changing_bytes",
