@@ -60,7 +60,8 @@ def _one_job(commits: dict[str, Commit], now: datetime) -> Iterator[Commit]:
 def stand_in(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
     """Infer the position of a snapshot with an unreadable commit from the job's other snapshots: it is newer
     than those that recorded their predecessors and do not list it."""
-    time = snapshot_time(damaged.snapshot)
+    # An id has whole seconds. Its end is the safe guess: a damaged newest snapshot must not go unnoticed.
+    time = snapshot_time(damaged.snapshot).replace(microsecond=999_999)
     incarnation = max((commit.incarnation for commit in known if commit.created <= time), default=0)
     before = (other.snapshot for other in known if other.before and damaged.snapshot not in other.before)
     return Commit(damaged.job, damaged.snapshot, incarnation, time, nodes=(), before=tuple(before))

@@ -15,7 +15,7 @@ from storage_doubles import MemoryBackend
 from cw_snapshot.storage import repository as repositories
 from cw_snapshot.storage.candidates import candidates
 from cw_snapshot.storage.commit import Commit, SnapshotRef
-from cw_snapshot.storage.order import clock_notes, in_order, rival, timeline
+from cw_snapshot.storage.order import clock_notes, in_order, rival, stand_in, timeline
 from cw_snapshot.storage.repository import Repository
 from cw_snapshot.storage.retention import RetentionPolicy, judge
 
@@ -136,3 +136,11 @@ def test_clocks_that_disagree_are_told() -> None:
     assert first.snapshot in told[0]
     assert "in the future" in told[1]
     assert third.snapshot in told[1]
+
+
+def test_a_damaged_snapshot_keeps_its_place_within_a_second():
+    first = made(0.1 / 3600)
+    second = replace(made(0.6 / 3600, before=[first]), snapshot=first.snapshot[:-1] + "f")
+    for damaged, whole in ((first, second), (second, first)):
+        ordered = orders([whole, stand_in(damaged.ref, [whole])])
+        assert [commit.ref for commit in ordered] == [first.ref, second.ref]
