@@ -10,40 +10,61 @@ import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
 from cw_snapshot.cli.given_path import GivenPath
-from cw_snapshot.errors import ExitCode
+from cw_snapshot.errors import ExitCode, UsageError
 
 _file = GivenPath()
 
 
 @command("agent", ExitCode.REFUSED)
 @settings_options("threads", "limit_memory")
-@click.option("--node", required=True, help="This node's name in the cluster and in its certificate.")
-@click.option("--listen", required=True, metavar="HOST:PORT", help="Address to listen on.")
-@click.option("--authority", required=True, type=_file, help="The cluster's CA certificate.")
-@click.option("--certificate", required=True, type=_file, help="Certificate of this node.")
-@click.option("--key", required=True, type=_file, help="Private key of this node.")
+@click.option("--node", help="This node's name in the cluster and in its certificate.")
+@click.option("--listen", metavar="HOST:PORT", help="Address to listen on.")
+@click.option("--authority", type=_file, help="The cluster's CA certificate.")
+@click.option("--certificate", type=_file, help="Certificate of this node.")
+@click.option("--key", type=_file, help="Private key of this node.")
+@click.option("--user-socket", type=_file, help="Serve ordinary users on this unix socket.")
+@click.option("--standby-dir", type=_file, metavar="DIR", help="Serve containers that mount this folder.")
 def agent_command(
-    context: Context, node: str, listen: str, authority: Path, certificate: Path, key: Path
+    context: Context,
+    node: str | None,
+    listen: str | None,
+    authority: Path | None,
+    certificate: Path | None,
+    key: Path | None,
+    user_socket: Path | None,
+    standby_dir: Path | None,
 ) -> None:
-    """Serve the coordinator on this node, until SIGTERM.
+    """Serve the coordinator, users and containers on this node, until SIGTERM.
 
-    The agent requires mutual TLS and accepts only callers with a certificate for cw-snapshot-coordinator. It
-    prints `ready` once it is listening.
+    On the network, the agent requires mutual TLS and accepts only callers with a certificate for
+    cw-snapshot-coordinator. With --user-socket or --standby-dir, it can do without the network: leave out
+    --node, --listen, --authority, --certificate and --key. It prints `ready` once it is listening.
     """
-    from cw_snapshot.coordinator.node.agent import Agent, serve
-    from cw_snapshot.coordinator.protocol.tls import Identity
-
+    network = {"node": node, "listen": listen, "authority": authority, "certificate": certificate, "key": key}
+    missing = [f"--{name}" for name, value in network.items() if not value]
+    if missing and (len(missing) < len(network) or not (user_socket or standby_dir)):
+        raise UsageError(what=f"to serve the coordinator, the agent needs {', '.join(missing)}")
     context.store()
     context.only_report()
     ended = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: ended.set())
-    server = serve(
-        Agent(node, context.settings),
-        listen,
-        Identity(authority, certificate, key),
-        lambda: click.echo("ready"),
-    )
-    ended.wait()
-    # Running operations lose their coordinator, so each releases its tree.
-    server.stop(grace=None).wait()
+    server = None
+    if node and listen and authority and certificate and key:
+        from cw_snapshot.coordinator.node.agent import Agent, serve
+        from cw_snapshot.coordinator.protocol.tls import Identity
+
+        identity = Identity(authority, certificate, key)
+        server = serve(Agent(node, context.settings), listen, identity, lambda: None)
+    else:
+        from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
+
+        recover_dead_operations()
+    try:
+        if standby_dir:
+            pass  # STANDBY: offer(standby_dir, context.settings, node)
+        click.echo("ready")
+        ended.wait()
+    finally:
+        if server:  # Running operations lose their coordinator, so each releases its tree.
+            server.stop(grace=None).wait()

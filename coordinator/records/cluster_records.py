@@ -37,6 +37,8 @@ class ClusterJob:
     """Ports that moves took elsewhere, oldest first: kind, address, port, and where new connections go."""
     aliases: list[list[Any]] = field(default_factory=list)
     """In the same form, the UDP ports that have moved in this incarnation (docs/internals/routes.md)."""
+    owner: str = ""
+    """See :mod:`owners`; empty if `user` tells."""
 
     @property
     def may_run_on(self) -> list[str]:

@@ -138,6 +138,8 @@ class JobRecord:
     """Inode of the pid namespace in which `init` counts; 0 in records of older versions."""
     inside: int = 0
     """Inode of the job's own pid namespace."""
+    owner: str = ""
+    """See :mod:`owners`; empty if `user` tells."""
 
     @property
     def root_pid(self) -> int:
@@ -300,6 +302,7 @@ def new_record(
     labels: Mapping[str, str] | None = None,
     restored_from: str = "",
     ends: float | None = None,
+    owner: str = "",
 ) -> JobRecord:
     """The record of a tree that was just started."""
     return JobRecord(
@@ -320,6 +323,7 @@ def new_record(
         ends=ends,
         space=procfs.our_space(),
         inside=space_of(launched.init),
+        owner=owner,
     )
 
 

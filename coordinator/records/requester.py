@@ -9,6 +9,18 @@ from typing import Any
 
 from cw_snapshot.coordinator.records.operation_records import host
 
+_served: dict[str, Any] = {}
+
+
+def act_for(caller: Mapping[str, Any]) -> None:
+    """Name the caller whom this process serves, in all its records from now on.
+
+    :param caller: `uid`; `via`, the way in (`socket`, `standby`, `agent`, `policy`); and what else tells
+        where the call came from: `pid`, `owner`, `container`, `pod`, `address`. `user` defaults to the uid's.
+    """
+    _served.clear()
+    _served.update(caller)
+
 
 def who(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
     """User, uid and host of this command; `sudo_user` if it runs under sudo.
@@ -17,9 +29,11 @@ def who(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
 
     :param environment: None for ours.
     """
-    uid = os.getuid()
+    uid = _served.get("uid", os.getuid())
     sudo_user = (os.environ if environment is None else environment).get("SUDO_USER")
     found = {"user": _name(uid), "uid": uid, "host": host()}
+    if _served:
+        return found | _served
     if sudo_user and sudo_user != found["user"]:
         found["sudo_user"] = sudo_user
     return found

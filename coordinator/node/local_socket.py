@@ -1,0 +1,223 @@
+"""An agent's unix sockets: anybody may connect, and the kernel says who did.
+
+The agent itself reads nothing from a connection. Each gets a process of its own, so a caller who stalls or
+sends nonsense affects no other.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import os
+import runpy
+import select
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.coordinator.limits import forbid_core_dumps
+from cw_snapshot.coordinator.ownership import UntrustedPathError, check_way, other_writers
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import procfs, trusted_paths
+
+_UCRED = struct.Struct("iII")
+_SO_PEERPIDFD = 77
+"""Since Linux 6.5."""
+_SIOCGSKNS = 0x894C
+_PR_SET_PDEATHSIG = 1
+
+
+class SocketError(CwError):
+    """The agent can't listen on {path}: {why}.
+
+    Fix: check for another agent with `ss -xlp`, or use another path.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class UnknownPeerError(CwError):
+    """The agent can't tell who is calling: the process has ended, or is outside the agent's pid namespace.
+
+    Fix: run the agent in the node's own pid namespace.
+    """
+
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """The process that connected, with its effective ids at that time, all as we see them."""
+
+    pid: int
+    starttime: int
+    uid: int
+    gid: int
+
+    def confirm(self) -> None:
+        """Call this after reading from /proc/PID, to be sure that it was this process's.
+
+        :raises UnknownPeerError: it has ended.
+        """
+        with suppress(procfs.ProcessGoneError):
+            seen = procfs.read_stat(self.pid)
+            if seen.starttime == self.starttime and seen.state not in "ZX":
+                return
+        raise UnknownPeerError()
+
+
+def credentials(connection: socket.socket) -> tuple[int, int, int]:
+    """Pid, uid and gid of the other end (unix(7)). The pid may be another process's by now."""
+    return _UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
+
+
+def peer_of(connection: socket.socket) -> Peer:
+    """:raises UnknownPeerError: the process that connected is gone or out of sight."""
+    pid, uid, gid = credentials(connection)
+    try:
+        peer = Peer(pid, procfs.read_stat(pid).starttime, uid, gid)
+        if not _still_has_pid(connection, pid):
+            raise UnknownPeerError()
+    except (OSError, procfs.ProcessGoneError) as error:
+        raise UnknownPeerError(evidence=[f"pid {pid}: {error}"]) from error
+    peer.confirm()
+    return peer
+
+
+def _still_has_pid(connection: socket.socket, pid: int) -> bool:
+    try:
+        pidfd = connection.getsockopt(socket.SOL_SOCKET, _SO_PEERPIDFD)
+    except OSError as error:
+        if error.errno != errno.ENOPROTOOPT:
+            raise
+        with ThreadPoolExecutor(1) as aside:
+            other_end = f"socket:[{aside.submit(_other_end, connection).result()}]"
+        return any(held.target == other_end for held in procfs.descriptors(pid))
+    try:
+        ended = select.poll()
+        ended.register(pidfd, select.POLLIN)
+        return not ended.poll(0)
+    finally:
+        os.close(pidfd)
+
+
+def _other_end(connection: socket.socket) -> int:
+    """The inode of the caller's socket (sock_diag(7)); 0 if it is closed. Leaves this thread in the caller's
+    network namespace, to which both ends belong (net/unix/af_unix.c, unix_stream_connect)."""
+    space = fcntl.ioctl(connection, _SIOCGSKNS)
+    try:
+        if ctypes.CDLL(None, use_errno=True).setns(space, 0):
+            raise OSError(ctypes.get_errno(), "setns")
+    finally:
+        os.close(space)
+    sock_diag, by_family, request, show_peer, peer = 4, 20, 1, 4, 2
+    query = struct.pack("=B3xiIIq", socket.AF_UNIX, -1, os.fstat(connection.fileno()).st_ino, show_peer, -1)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, sock_diag) as kernel:
+        kernel.send(struct.pack("=IHH8x", 16 + len(query), by_family, request) + query)
+        kind, attribute, inode = struct.unpack_from("=4xH28xHI", kernel.recv(256).ljust(40, b"\0"))
+    return int(inode) if (kind, attribute) == (by_family, peer) else 0
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """How many connections are served at once. Further ones are closed at once."""
+
+    total: int = 256
+    each: int = 8
+    by_cgroup: bool = True
+    """`each` counts for a uid in one cgroup, because containers share uids; otherwise for a uid."""
+
+
+def serve(
+    path: Path,
+    module: str,
+    environment: Mapping[str, str],
+    limits: Limits | None = None,
+    death: signal.Signals = signal.SIGKILL,
+) -> None:
+    """Listen on a SOCK_SEQPACKET socket until this process ends. Returns once it listens.
+
+    :param module: runs for each connection, as with `python -I -m MODULE FD`.
+    :param death: what those processes get when this one ends.
+    :raises SocketError, UntrustedPathError: it can't listen there.
+    """
+    try:
+        listener = _listen(path.absolute())
+    except OSError as error:
+        why = "another agent does" if isinstance(error, BlockingIOError) else error.strerror or str(error)
+        raise SocketError(path=path, why=why) from error
+    command = [sys.executable, "-I", "-m", __name__, str(os.getpid()), str(int(death)), module]
+    arguments = (listener, command, dict(environment), limits or Limits())
+    threading.Thread(target=_accept, args=arguments, name=path.name, daemon=True).start()
+
+
+def _listen(path: Path) -> socket.socket:
+    with trusted_paths.hold(path.parent, make=0o755) as folder:
+        if who := other_writers(folder.stat):
+            raise UntrustedPathError(path=path.parent, why=f"{who} can write it")
+        check_way(path.parent)
+        name = folder.path / path.name
+        lock = os.open(f"{name}.lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)  # kept until we end
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if name.is_socket():
+            name.unlink()
+        listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        listener.bind(str(name))
+        name.chmod(0o666)
+    listener.listen(128)
+    return listener
+
+
+def _accept(listener: socket.socket, command: list[str], environment: dict[str, str], limits: Limits) -> None:
+    served: dict[subprocess.Popen[bytes], tuple[int, bytes]] = {}
+    arrivals = select.poll()
+    arrivals.register(listener, select.POLLIN)
+    while True:
+        arrived = arrivals.poll(1000 if served else None)
+        served = {process: caller for process, caller in served.items() if process.poll() is None}
+        if not arrived:
+            continue
+        try:
+            connection, _ = listener.accept()
+        except OSError:  # out of descriptors or memory
+            time.sleep(0.1)
+            continue
+        with connection, suppress(OSError):
+            pid, uid, _ = credentials(connection)
+            caller = (uid, Path(f"/proc/{pid}/cgroup").read_bytes() if limits.by_cgroup and pid else b"")
+            if len(served) >= limits.total or list(served.values()).count(caller) >= limits.each:
+                continue
+            process = subprocess.Popen(
+                [*command, str(connection.fileno())],
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                pass_fds=[connection.fileno()],
+                start_new_session=True,
+            )
+            served[process] = caller
+
+
+def die_with(parent: int, death: int) -> None:
+    """Get a signal when the thread that started this process ends (prctl(2))."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(death))
+    if os.getppid() != parent:
+        os._exit(1)
+
+
+if __name__ == "__main__":
+    # Here and not between fork and exec, where a process with gRPC's threads must not run Python.
+    die_with(int(sys.argv[1]), int(sys.argv[2]))
+    forbid_core_dumps()
+    del sys.argv[:3]
+    os.set_inheritable(int(sys.argv[1]), False)
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
