@@ -58,6 +58,7 @@ from cw_snapshot.snapshot.network import listening
 from cw_snapshot.snapshot.network import lock as network_lock
 from cw_snapshot.snapshot.network.addresses import AddressMap, rewrite
 from cw_snapshot.snapshot.phases import RestoreLimits
+from cw_snapshot.snapshot.placeholder import Placeholder
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _NOWHERE = Path(os.devnull)
@@ -106,9 +107,11 @@ class NodeRestore:
         trust: bool = False,
         number: int = 0,
         table: str = "",
+        into: Placeholder | None = None,
     ) -> None:
         self._describe(metadata)
         self._table = table
+        self._into = into
         self._until = until
         self._user = user
         self._trust = trust

@@ -18,7 +18,7 @@ from typing import Any
 
 import grpc
 
-from cw_snapshot.coordinator.node import interfaces, links
+from cw_snapshot.coordinator.node import links
 from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
 from cw_snapshot.coordinator.node.logs import read_log
 from cw_snapshot.coordinator.node.move_watch import MoveWatch
@@ -44,7 +44,7 @@ from cw_snapshot.coordinator.records.jobs import (
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.network import old_addresses
+from cw_snapshot.snapshot.network import old_addresses, spaces
 
 _THREADS = 32
 """Maximum concurrent calls. An operation occupies one until it ends."""
@@ -120,7 +120,7 @@ class Agent:
             boot_id=procfs.boot_id(),
             interfaces=[
                 wire.Interface(name=name, addresses=addresses)
-                for name, addresses in interfaces.addresses().items()
+                for name, addresses in spaces.addresses().items()
             ],
             newest_epoch=self._epochs.newest_of_trees(request.job),
             running_trees=self._running_trees(request.job),
