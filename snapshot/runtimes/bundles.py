@@ -1,0 +1,179 @@
+"""The running containers of root's runtimes, found through their monitors.
+
+A monitor (conmon, containerd's shim) is the parent of a container's first process, and knows its OCI bundle.
+So we need no default path or socket, and from a pod with `hostPID` we read the host's files through the
+monitor's root. Anybody can start a program of that name: we believe only one that has root's full powers in
+our own user and pid namespaces, and only files that nobody but root can write.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import re
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.kernel import procfs, trusted_paths
+from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
+
+UNREADABLE = (OSError, ValueError, KeyError, ProcessGoneError)
+"""What reading about a container raises while it starts or ends."""
+_CAP_SYS_ADMIN = 21
+_SHIM = "containerd-shim"
+_RUNC_STATE = Path("/run/runc")
+_CRI = "io.kubernetes.cri."
+_CRIO_NAME = re.compile(r"k8s_([^_]+)_([^_]+)_([^_]+)_[^_]+_\d+")
+
+
+@dataclass(frozen=True, slots=True)
+class Monitor:
+    """A process of the runtime, outside the container."""
+
+    pid: int
+    options: dict[str, str]
+    """Each word of its command line, with the word after it."""
+
+    @property
+    def root(self) -> Path:
+        """Our path to its root folder."""
+        ours = procfs.namespace(self.pid, "mnt") == procfs.namespace(os.getpid(), "mnt")
+        return Path("/") if ours else PROC / str(self.pid) / "root"
+
+    def resolve(self, path: str | Path) -> str:
+        """One of its paths without symbolic links, which would lead out of :attr:`root`."""
+        with trusted_paths.hold(path, self.root) as held:
+            return os.readlink(f"/proc/self/fd/{held.fd}")
+
+    def read(self, path: str | Path) -> Any:
+        """The content of one of its JSON files.
+
+        :raises PermissionError: a user could have written it.
+        """
+        with trusted_paths.hold(path, self.root) as held:
+            seen = held.stat
+            if seen.st_uid or seen.st_mode & stat.S_IWOTH or not stat.S_ISREG(seen.st_mode):
+                raise PermissionError(errno.EPERM, "not a file that only root can write", str(path))
+            return json.loads(Path(f"/proc/self/fd/{held.fd}").read_bytes())
+
+
+@dataclass(frozen=True, slots=True)
+class Bundle:
+    """A running container, as far as is cheap to know. The fields are those of `Container`."""
+
+    runtime: str
+    id: str
+    name: str
+    init: int
+    monitor: Monitor
+    folder: Path
+    """As the monitor sees it."""
+    config: dict[str, Any]
+    """config.json (OCI runtime specification)."""
+    image: str = ""
+    pod: str = ""
+    namespace: str = ""
+
+
+def running() -> list[Bundle]:
+    """All containers but the pods' pause containers. Reads one link for each process of the machine."""
+    found: list[Bundle] = []
+    for name in filter(str.isdigit, os.listdir(PROC)):
+        with suppress(*UNREADABLE):
+            # Not the process's name: a user chooses that even for a setuid program.
+            program = os.readlink(f"/proc/{name}/exe").removesuffix(" (deleted)").rpartition("/")[2]
+            if (program == "conmon" or program.startswith(_SHIM)) and _is_root(int(name)):
+                words = os.fsdecode((PROC / name / "cmdline").read_bytes()).split("\0")
+                monitor = Monitor(int(name), dict(reversed(list(pairwise(words)))))
+                found += _of_conmon(monitor) if program == "conmon" else _of_shim(monitor)
+    with suppress(OSError):
+        found += _of_runc({bundle.id for bundle in found})
+    return [bundle for bundle in found if bundle.name]
+
+
+def _is_root(pid: int) -> bool:
+    status = procfs.status(pid)
+    return (
+        set(status["Uid"].split()) == {"0"}
+        and bool(int(status["CapEff"], 16) >> _CAP_SYS_ADMIN & 1)
+        and all(procfs.namespace(pid, n) == procfs.namespace(os.getpid(), n) for n in ("user", "pid"))
+    )
+
+
+def _of_conmon(monitor: Monitor) -> Iterator[Bundle]:
+    options = monitor.options
+    if "--exec-process-spec" in options:
+        return
+    init, folder = monitor.read(options["-p"]), Path(options["-b"])
+    if procfs.read_stat(init).ppid == monitor.pid:
+        config = monitor.read(folder / "config.json")
+        yield named(Bundle("podman", options["-c"], options["-n"], init, monitor, folder, config))
+
+
+def _of_shim(monitor: Monitor) -> Iterator[Bundle]:
+    """One shim serves a whole pod. It runs in its first container's bundle, and the others lie beside it."""
+    bundles = (PROC / str(monitor.pid) / "cwd").readlink().parent
+    children = procfs.children(monitor.pid)
+    seen = monitor.root / bundles.relative_to("/")
+    for name in os.listdir(seen):
+        with suppress(*UNREADABLE):
+            if (init := int((seen / name / "init.pid").read_bytes())) not in children:
+                continue
+            config = monitor.read(bundles / name / "config.json")
+            # The bundle of a container that has ended may name a pid that is in use again.
+            group = config.get("annotations", {}).get(f"{_CRI}sandbox-id")
+            if monitor.options["-id"] in (name, group):
+                yield named(Bundle("containerd", name, name, init, monitor, bundles / name, config))
+
+
+def _of_runc(claimed: set[str]) -> Iterator[Bundle]:
+    """runc alone leaves no monitor, so only its default state folder tells."""
+    us = Monitor(os.getpid(), {})
+    for name in set(os.listdir(_RUNC_STATE)) - claimed:
+        with suppress(*UNREADABLE):
+            state = us.read(_RUNC_STATE / name / "state.json")
+            init = state["init_process_pid"]
+            if procfs.read_stat(init).starttime == state["init_process_start"]:
+                folder = Path(dict(label.split("=", 1) for label in state["config"]["labels"])["bundle"])
+                yield Bundle("runc", name, name, init, us, folder, us.read(folder / "config.json"))
+
+
+def named(bundle: Bundle) -> Bundle:
+    """Tell apart the runtimes that share a monitor, and add the names that users know; a pause container
+    gets none.
+
+    The monitor's command line decides whether this is a pod. Annotations can't: podman copies an image's, and
+    CRI-O a pod's annotations and labels.
+    """
+    options, notes = bundle.monitor.options, bundle.config.get("annotations", {})
+    if bundle.runtime == "podman":
+        # Only podman asks for an API version. CRI-O builds the name from what the kubelet says.
+        if "--api-version" in options or not (match := _CRIO_NAME.fullmatch(bundle.name)):
+            return bundle
+        name, pod, namespace = match.groups()
+        return replace(bundle, runtime="cri-o", name="" if name == "POD" else name, pod=pod, namespace=namespace)
+    if options["-namespace"] == "moby":
+        return replace(bundle, runtime="docker", name=docker_record(bundle).get("Name", bundle.id).lstrip("/"))
+    if options["-namespace"] == "k8s.io" and f"{_CRI}container-type" in notes:
+        if notes[f"{_CRI}container-type"] != "container":
+            return replace(bundle, name="")
+        # containerd writes these after whatever it passes on from the pod.
+        keys = ("container-name", "image-name", "sandbox-name", "sandbox-namespace")
+        name, image, pod, namespace = (notes[_CRI + key] for key in keys)
+        return replace(bundle, name=name, image=image, pod=pod, namespace=namespace)
+    return replace(bundle, name=notes.get("nerdctl/name") or bundle.id)
+
+
+def docker_record(bundle: Bundle) -> dict[str, Any]:
+    """Docker's record of a container, which lies beside the files that it mounts into /etc."""
+    for mount in bundle.config.get("mounts", ()):
+        folder = Path(mount.get("source", "")).parent
+        if folder.name == bundle.id:
+            return dict(bundle.monitor.read(folder / "config.v2.json"))
+    return {}

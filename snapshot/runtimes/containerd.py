@@ -1,0 +1,62 @@
+"""Asks containerd for a container's image, which its bundle doesn't name.
+
+Two calls of its gRPC API (api/services/containers/v1 and snapshots/v1), whose field numbers are stable. A
+child process makes them: gRPC's threads don't survive a fork, and our callers fork.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import subprocess
+import sys
+from functools import lru_cache
+from pathlib import Path
+
+_PATIENCE = 60
+"""Seconds for each call."""
+
+
+@lru_cache(maxsize=256)
+def image(socket: Path, namespace: str, container: str) -> tuple[str, str]:
+    """The image's name and the chain id of its layers; the name may have moved on to another image.
+
+    :raises OSError: containerd doesn't answer, or doesn't know the container.
+    """
+    command = [sys.executable, "-I", __file__, str(socket), namespace, container]
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise OSError(errno.EIO, done.stderr.strip().rpartition("\n")[2], str(socket))
+    name, digest = json.loads(done.stdout)
+    return name, digest
+
+
+def _ask(socket: str, namespace: str, container: str) -> tuple[str, str]:
+    import grpc
+    from google.protobuf.any_pb2 import Any as TwoStrings
+    from google.protobuf.empty_pb2 import Empty
+    from google.protobuf.unknown_fields import UnknownFieldSet
+
+    def fields(message: bytes) -> dict[int, bytes]:
+        return {field.field_number: field.data for field in UnknownFieldSet(Empty.FromString(message))}
+
+    def call(method: str, first: str, second: bytes = b"") -> dict[int, bytes]:
+        request = TwoStrings(type_url=first, value=second).SerializeToString()
+        send = channel.unary_unary(f"/containerd.services.{method}")
+        return fields(fields(send(request, _PATIENCE, (("containerd-namespace", namespace),)))[1])
+
+    # A socket's address holds only 107 bytes.
+    address = f"unix:/proc/self/fd/{os.open(socket, os.O_PATH)}"
+    with grpc.insecure_channel(address, [("grpc.default_authority", "localhost")]) as channel:
+        try:
+            record = call("containers.v1.Containers/Get", container)
+            name, snapshotter, key = (record.get(number, b"") for number in (3, 6, 7))
+            parent = key and call("snapshots.v1.Snapshots/Stat", snapshotter.decode(), key).get(2, b"")
+        except grpc.RpcError as error:
+            sys.exit(f"containerd: {error.details()}")
+    return name.decode(), parent.decode()
+
+
+if __name__ == "__main__":
+    json.dump(_ask(*sys.argv[1:]), sys.stdout)
