@@ -157,9 +157,13 @@ def named(bundle: Bundle) -> Bundle:
         if "--api-version" in options or not (match := _CRIO_NAME.fullmatch(bundle.name)):
             return bundle
         name, pod, namespace = match.groups()
-        return replace(bundle, runtime="cri-o", name="" if name == "POD" else name, pod=pod, namespace=namespace)
+        return replace(
+            bundle, runtime="cri-o", name="" if name == "POD" else name, pod=pod, namespace=namespace
+        )
     if options["-namespace"] == "moby":
-        return replace(bundle, runtime="docker", name=docker_record(bundle).get("Name", bundle.id).lstrip("/"))
+        return replace(
+            bundle, runtime="docker", name=docker_record(bundle).get("Name", bundle.id).lstrip("/")
+        )
     if options["-namespace"] == "k8s.io" and f"{_CRI}container-type" in notes:
         if notes[f"{_CRI}container-type"] != "container":
             return replace(bundle, name="")

@@ -39,10 +39,12 @@ def _ask(socket: str, namespace: str, container: str) -> tuple[str, str]:
     from google.protobuf.unknown_fields import UnknownFieldSet
 
     def fields(message: bytes) -> dict[int, bytes]:
-        return {field.field_number: field.data for field in UnknownFieldSet(Empty.FromString(message))}
+        found = UnknownFieldSet(Empty.FromString(message))
+        return {found[n].field_number: found[n].data for n in range(len(found))}
 
     def call(method: str, first: str, second: bytes = b"") -> dict[int, bytes]:
         request = TwoStrings(type_url=first, value=second).SerializeToString()
+        send: grpc.UnaryUnaryMultiCallable[bytes, bytes]
         send = channel.unary_unary(f"/containerd.services.{method}")
         return fields(fields(send(request, _PATIENCE, (("containerd-namespace", namespace),)))[1])
 

@@ -94,5 +94,7 @@ def _image(bundle: Bundle) -> tuple[str, str]:
             with suppress(FileNotFoundError):
                 for record in monitor.read(data.parent.parent / name):
                     if record["id"] == bundle.id and record.get("image"):
-                        return json.loads(record["metadata"]).get("image-name", ""), f"sha256:{record['image']}"
+                        return json.loads(record["metadata"]).get(
+                            "image-name", ""
+                        ), f"sha256:{record['image']}"
     return "", ""

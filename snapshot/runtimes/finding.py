@@ -115,7 +115,9 @@ def job_root(container: Container) -> int:
                 children += [] if procfs.has_ended(child) else [procfs.read_stat(child)]
         if len(children) != 1:
             evidence = [f"pid {child.pid}: {child.comm!r}" for child in children[:_LISTED]]
-            raise NoJobInContainerError(container=container, init=name, count=len(children), evidence=evidence)
+            raise NoJobInContainerError(
+                container=container, init=name, count=len(children), evidence=evidence
+            )
         pid = children[0].pid
     return pid
 
@@ -142,7 +144,9 @@ def _only(text: str, found: Sequence[Bundle], running: Sequence[Bundle]) -> Cont
     if len(found) != 1:
         names = (("/".join(filter(None, (b.namespace, b.pod, b.name))), b) for b in found or running)
         lines = sorted(f"running: {name} ({b.runtime}, id {b.id[:12]}, pid {b.init})" for name, b in names)
-        raise (AmbiguousContainerError if found else NoSuchContainerError)(name=text, evidence=lines[:_LISTED])
+        raise (AmbiguousContainerError if found else NoSuchContainerError)(
+            name=text, evidence=lines[:_LISTED]
+        )
     with _reading(found[0].init):
         return _checked(facts.describe(found[0]))
 

@@ -39,7 +39,9 @@ def parse(table: bytes) -> list[Mount]:
         before, after = (half.split(b" ") for half in line.split(b" - ", 1))
         upper = re.search(rb",upperdir=([^,]*)", after[2]) if after[0] == b"overlay" else None
         source, point, kind = map(_text, (before[3], before[4], after[0]))
-        found.append(Mount(source, point, before[5].startswith(b"ro"), kind, _text(upper[1]) if upper else ""))
+        found.append(
+            Mount(source, point, before[5].startswith(b"ro"), kind, _text(upper[1]) if upper else "")
+        )
     return found
 
 

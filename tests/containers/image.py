@@ -23,6 +23,8 @@ from tests.install.roots import run
 IMAGE = "localhost/cw-test:1"
 OTHER_IMAGE = "localhost/cw-test:other"
 """The same with one more file, /other."""
+USERS = (1000, 1001)
+"""For each, IMAGE-UID starts as that user: ctr 1.6 has no option for it."""
 PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _SOURCES = Path(__file__).parents[2]
 JOBS = f"{_SOURCES}/tests/jobs:/jobs:ro"
@@ -60,7 +62,7 @@ def root() -> Path:
 
 
 def archive() -> Path:
-    """Both images in the format of `docker save`."""
+    """The images in the format of `docker save`."""
     return cached("archive", _pack) / "images.tar"
 
 
@@ -72,14 +74,16 @@ def _pack(folder: Path) -> None:
     for name, layer in ((IMAGE, "base.tar"), (OTHER_IMAGE, "other.tar")):
         layers.append(layer)
         digests.append("sha256:" + hashlib.sha256((folder / layer).read_bytes()).hexdigest())
-        config = {
-            "architecture": run("dpkg", "--print-architecture").strip(),
-            "os": "linux",
-            "config": {"Env": [f"PATH={PATH}"], "Cmd": ["sleep", "infinity"]},
-            "rootfs": {"type": "layers", "diff_ids": digests},
-        }
-        (folder / f"{layer}.json").write_text(json.dumps(config))
-        manifest.append({"Config": f"{layer}.json", "RepoTags": [name], "Layers": list(layers)})
+        for user in (0, *USERS):
+            config = {
+                "architecture": run("dpkg", "--print-architecture").strip(),
+                "os": "linux",
+                "config": {"Env": [f"PATH={PATH}"], "User": f"{user}:{user}" if user else ""},
+                "rootfs": {"type": "layers", "diff_ids": digests},
+            }
+            (folder / f"{layer}.{user}.json").write_text(json.dumps(config))
+            tag = f"{name}-{user}" if user else name
+            manifest.append({"Config": f"{layer}.{user}.json", "RepoTags": [tag], "Layers": list(layers)})
     (folder / "manifest.json").write_text(json.dumps(manifest))
     run("tar", "--remove-files", "-cf", "images.tar", *os.listdir(folder), cwd=folder)
 

@@ -75,7 +75,8 @@ class Box:
         _until(lambda: text in _text(self.file("log")) or not self.running(), self.logs)
         if not self.running():
             self.wait()
-        assert text in (logs := self.logs()), logs
+        logs = self.logs()
+        assert text in logs, logs
         return logs
 
     def running(self) -> bool:
@@ -143,11 +144,16 @@ class Runtime:
         texts = [f"{s}:{d}" for s, d in volumes.items()] if isinstance(volumes, Mapping) else volumes
         binds = [tuple(f"{text}:rw".split(":")[:3]) for text in texts]
         name = f"{name}-{secrets.token_hex(3)}"
-        box = Box(self, name, list(map(str, command)), user, binds, network, memory, env or {}, image, options)
+        box = Box(
+            self, name, list(map(str, command)), user, binds, network, memory, env or {}, image, options
+        )
         self.boxes.append(box)
         self.start(box)
         # Until then the first process is still the runtime's own.
-        _until(lambda: not _text(Path(f"/proc/{box.pid}/comm")).startswith("runc:") or not box.running(), box.logs)
+        _until(
+            lambda: not _text(Path(f"/proc/{box.pid}/comm")).startswith("runc:") or not box.running(),
+            box.logs,
+        )
         return box
 
     def start(self, box: Box) -> None:
@@ -177,7 +183,9 @@ class Runtime:
         """Start a command whose output goes through a pipe into NAME.log."""
         piped = ["bash", "-c", 'set -o pipefail; : | "$@" 2>&1 | cat >"$0"', self.folder / f"{name}.log"]
         words = list(map(str, [*self.yard.within(f"run-{name}"), *piped, *command]))
-        self._children.append(subprocess.Popen(words, stdin=subprocess.DEVNULL, cwd="/", start_new_session=True))
+        self._children.append(
+            subprocess.Popen(words, stdin=subprocess.DEVNULL, cwd="/", start_new_session=True)
+        )
         return self._children[-1]
 
 
@@ -188,8 +196,8 @@ class Podman(Runtime):
         super().__init__()
         # podman's default limits are above ours, and raising them needs CAP_SYS_RESOURCE.
         kinds = {"nofile": resource.RLIMIT_NOFILE, "nproc": resource.RLIMIT_NPROC}
-        limits = ["{0}={1}:{1}".format(name, resource.getrlimit(kind)[1]) for name, kind in kinds.items()]
-        self._limits = [f"--ulimit={limit}" for limit in limits]
+        limits = {name: min(resource.getrlimit(kind)[1] % 2**64, 16384) for name, kind in kinds.items()}
+        self._limits = [f"--ulimit={name}={limit}:{limit}" for name, limit in limits.items()]
         settings = self.folder / "containers.conf"
         # The variable replaces the distribution's settings. By default all podmans share one set of locks.
         usual = _text(Path("/usr/share/containers/containers.conf")) or "\n[engine]\n"
@@ -197,7 +205,11 @@ class Podman(Runtime):
         self._podman = [
             *self.yard.within("podman"),
             *("env", f"CONTAINERS_CONF={settings}", "podman", "--runtime=runc", "--storage-driver=overlay"),
-            *("--cgroup-manager=cgroupfs", "--events-backend=none", f"--runtime-flag=root={self.folder}/runc"),
+            *(
+                "--cgroup-manager=cgroupfs",
+                "--events-backend=none",
+                f"--runtime-flag=root={self.folder}/runc",
+            ),
             f"--network-config-dir={self.folder}/networks",
         ]
         images = f"--storage-opt=overlay.imagestore={cached('podman', self._load)}"
@@ -302,11 +314,10 @@ class Containerd(Runtime):
             *(*self.command, "run", "--rm", "--seccomp", *network, f"--pid-file={box.file('pid')}"),
             *(f"--cgroup=/{self.yard.name}/{box.name}", f"--runc-root={self.folder}/runc"),
             f"--fifo-dir={self.folder}/fifos",
-            *([] if box.user is None else [f"--user={box.user}:{box.user}"]),
             *([f"--memory-limit={box.memory}"] if box.memory else []),
             *(f"--mount=type=bind,src={s},dst={d},options=rbind:{mode}" for s, d, mode in box.volumes),
             *(f"--env={key}={value}" for key, value in box.env.items()),
-            *(*box.options, box.image, box.name, *box.command),
+            *(*box.options, f"{box.image}-{box.user}" if box.user else box.image, box.name, *box.command),
         )
         _until(lambda: _text(box.file("pid")) or box.client.poll() is not None, box.logs)
         assert box.file("pid").exists(), box.logs()
@@ -342,7 +353,9 @@ class Bubblewrap(Runtime):
     def start(self, box: Box) -> None:
         assert box.memory is None, "a sandbox has no limits"
         box.user = 1000 if box.user is None else box.user
-        network = {None: ["unshare", "--net"], "host": []}.get(box.network, ["nsenter", f"--net={box.network}"])
+        network = {None: ["unshare", "--net"], "host": []}.get(
+            box.network, ["nsenter", f"--net={box.network}"]
+        )
         # The user may not be able to reach the sources, so root mounts them nearby first.
         script, volumes = ["ip link set lo up"] * (box.network is None), []
         for number, (source, destination, mode) in enumerate(box.volumes):

@@ -22,7 +22,8 @@ def test_facts_of_a_container(request, kind, tmp_path):
     box.exec("touch", "/var/tmp/written")
 
     found = finding.by_name(box.name)
-    assert (found.runtime, found.init, found.image, found.owner) == (kind, box.pid, IMAGE, "uid:1000")
+    assert (found.runtime, found.init, found.owner) == (kind, box.pid, "uid:1000")
+    assert found.image.startswith(IMAGE)
     assert found.volumes == (Volume("/data", str(tmp_path), read_only=True),)
     assert found.limits["memory_bytes"] == 1 << 28
     assert found.own_network
