@@ -10,7 +10,8 @@ import click
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.start_options import start_options, tell_start
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
-from cw_snapshot.coordinator.records.jobs import JobState, wait
+from cw_snapshot.coordinator.records.jobs import JobState
+from cw_snapshot.coordinator.records.stopping import wait
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.criu.binary import find_criu
 

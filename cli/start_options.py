@@ -14,7 +14,7 @@ from cw_snapshot.cli.nodes_option import NodeNames
 from cw_snapshot.coordinator.node.job_input import input_of
 from cw_snapshot.coordinator.node.job_secrets import withheld
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment
-from cw_snapshot.coordinator.records.jobs import check_identity
+from cw_snapshot.coordinator.records.jobs import check_identity, parse_labels
 from cw_snapshot.coordinator.settings import parse_variables
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, why_no_preload
@@ -87,17 +87,6 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
     for option in reversed(_OPTIONS):
         made = option(made)
     return made
-
-
-def parse_labels(texts: tuple[str, ...]) -> dict[str, str]:
-    """Parse labels of the form `k=v`."""
-    labels = {}
-    for text in texts:
-        key, equals, value = text.partition("=")
-        if not equals:
-            raise UsageError(what=f"--label {text!r} is not of the form key=value")
-        labels[check_identity("label", key)] = check_identity("label value", value)
-    return labels
 
 
 def _gpu_note(job: str, *, on_nodes: bool) -> str:

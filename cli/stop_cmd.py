@@ -6,8 +6,9 @@ import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.records.jobs import stop, to_json
+from cw_snapshot.coordinator.records.jobs import to_json
 from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
+from cw_snapshot.coordinator.records.stopping import stop
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 

@@ -8,8 +8,9 @@ import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.coordinator.records import abort
-from cw_snapshot.coordinator.records.jobs import BadIdentityError, JobNotFoundError, JobState, to_json, wait
+from cw_snapshot.coordinator.records.jobs import BadIdentityError, JobNotFoundError, JobState, to_json
 from cw_snapshot.coordinator.records.operation_records import OperationNotFoundError, find_operation
+from cw_snapshot.coordinator.records.stopping import wait
 from cw_snapshot.errors import CwError, ExitCode
 
 

@@ -37,10 +37,10 @@ from cw_snapshot.coordinator.records.jobs import (
     JobState,
     JobStore,
     JobView,
-    stop,
     tree_store,
     tree_stores,
 )
+from cw_snapshot.coordinator.records.stopping import stop
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs

@@ -25,7 +25,7 @@ from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import JobSize
 from cw_snapshot.coordinator.protocol.links import Facts
 from cw_snapshot.coordinator.protocol.orders import TakeOrder
-from cw_snapshot.coordinator.records.jobs import kill_root
+from cw_snapshot.coordinator.records.stopping import kill_root
 from cw_snapshot.coordinator.state import read_json
 from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
 from cw_snapshot.snapshot.cost import job_facts

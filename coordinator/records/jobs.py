@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
-import os
 import re
-import signal
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from enum import Enum
 from pathlib import Path
 from typing import Any, TypeVar
 
-from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
 from cw_snapshot.coordinator.records.presence import RUNNING_LOCK, lives, lives_out_of_sight, space_of
 from cw_snapshot.coordinator.state import make_private, read_json, read_record, write_json
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import Launched, host_pid
 
 _IDENTITY = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
-_POLL_SECONDS = 0.05
 
 T = TypeVar("T")
 
@@ -74,15 +69,6 @@ class PartOfJobError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-class JobNotStoppedError(CwError):
-    """Job {job} was killed and has not ended within {seconds:g} s.
-
-    Fix: `cw-snapshot wait {job}`; a task may hang in the kernel (state D), see /proc/PID/stack.
-    """
-
-    exit_code = ExitCode.ABORTED
-
-
 class JobNotRunningError(CwError):
     """Job {job} does not run: {state}.
 
@@ -98,6 +84,17 @@ def check_identity(what: str, value: str) -> str:
     if not _IDENTITY.fullmatch(value):
         raise BadIdentityError(what=what, value=value)
     return value
+
+
+def parse_labels(texts: Iterable[str]) -> dict[str, str]:
+    """Parse labels of the form `k=v`."""
+    labels = {}
+    for text in texts:
+        key, equals, value = text.partition("=")
+        if not equals:
+            raise UsageError(what=f"--label {text!r} is not of the form key=value")
+        labels[check_identity("label", key)] = check_identity("label value", value)
+    return labels
 
 
 class JobState(Enum):
@@ -140,6 +137,10 @@ class JobRecord:
     """Inode of the job's own pid namespace."""
     owner: str = ""
     """See :mod:`owners`; empty if `user` tells."""
+    standby: str = ""
+    """PID-STARTTIME of the cw-standby that stands for it in a container. That is `init` if it started it."""
+    former_addresses: dict[str, str] = field(default_factory=dict)
+    """As in `ClusterJob`, for a whole job in a container with a network of its own."""
 
     @property
     def root_pid(self) -> int:
@@ -303,6 +304,7 @@ def new_record(
     restored_from: str = "",
     ends: float | None = None,
     owner: str = "",
+    standby: str = "",
 ) -> JobRecord:
     """The record of a tree that was just started."""
     return JobRecord(
@@ -324,6 +326,7 @@ def new_record(
         space=procfs.our_space(),
         inside=space_of(launched.init),
         owner=owner,
+        standby=standby,
     )
 
 
@@ -338,47 +341,6 @@ def _view(record: JobRecord) -> JobView:
     if ended is not None:
         return JobView(record, JobState.ENDED, ended["exit_code"], ended["signal"])
     return JobView(record, state)
-
-
-def wait(store: JobStore, job: str, limit: timedelta | None = None) -> JobView:
-    """Wait up to `limit` for a job to end. Returns its state."""
-    deadline = None if limit is None else time.monotonic() + limit.total_seconds()
-    while (view := store.find(job)).runs:
-        if deadline is not None and time.monotonic() > deadline:
-            break
-        time.sleep(_POLL_SECONDS)
-    return view
-
-
-def stop(store: JobStore, job: str, grace: timedelta) -> JobView:
-    """Send SIGTERM to the job root, then SIGKILL after `grace`. Its exit ends the whole tree. Does nothing to
-    an ended job.
-
-    :raises JobNotStoppedError: it still has not ended.
-    :raises JobOutOfSightError, PartOfJobError: it can't be stopped from here.
-    """
-    view = store.find(job)
-    view.refuse_out_of_sight()
-    if view.state is not JobState.RUNNING:
-        return view
-    record = view.record
-    with suppress(ProcessLookupError):
-        os.kill(record.init, signal.SIGTERM)
-    view = wait(store, job, grace)
-    if view.state is JobState.RUNNING:
-        kill_root(record)
-        # Its memory may take long to free, however short the grace was.
-        limit = max(grace, deadlines.STOP_GRACE)
-        view = wait(store, job, limit)
-        if view.state is JobState.RUNNING:
-            raise JobNotStoppedError(job=job, seconds=limit.total_seconds(), evidence=[f"pid {record.init}"])
-    return view
-
-
-def kill_root(record: JobRecord) -> None:
-    """SIGKILL the job root; cw-init writes its status and ends the rest."""
-    with suppress(ProcessLookupError, procfs.ProcessGoneError):
-        os.kill(record.root_pid, signal.SIGKILL)
 
 
 def discard_incarnation(folder: Path) -> None:

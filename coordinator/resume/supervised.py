@@ -21,8 +21,9 @@ from cw_snapshot.coordinator.lead.take import take
 from cw_snapshot.coordinator.lead.this_machine import ThisMachine
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
 from cw_snapshot.coordinator.records.cluster_records import JobRecords
-from cw_snapshot.coordinator.records.jobs import JobState, wait
+from cw_snapshot.coordinator.records.jobs import JobState
 from cw_snapshot.coordinator.records.operation_records import ended_with
+from cw_snapshot.coordinator.records.stopping import wait
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.rules import FilePolicy

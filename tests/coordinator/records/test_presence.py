@@ -19,9 +19,9 @@ from cw_snapshot.coordinator.records.jobs import (
     JobState,
     JobStore,
     PartOfJobError,
-    stop,
 )
 from cw_snapshot.coordinator.records.presence import RUNNING_LOCK
+from cw_snapshot.coordinator.records.stopping import stop
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel import procfs
 

@@ -1,0 +1,67 @@
+"""Stopping a job of this node, and waiting for its end."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from contextlib import suppress
+from datetime import timedelta
+
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.jobs import JobRecord, JobState, JobStore, JobView
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import procfs
+
+_POLL_SECONDS = 0.05
+
+
+class JobNotStoppedError(CwError):
+    """Job {job} was killed and has not ended within {seconds:g} s.
+
+    Fix: `cw-snapshot wait {job}`; a task may hang in the kernel (state D), see /proc/PID/stack.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+def wait(store: JobStore, job: str, limit: timedelta | None = None) -> JobView:
+    """Wait up to `limit` for a job to end. Returns its state."""
+    deadline = None if limit is None else time.monotonic() + limit.total_seconds()
+    while (view := store.find(job)).runs:
+        if deadline is not None and time.monotonic() > deadline:
+            break
+        time.sleep(_POLL_SECONDS)
+    return view
+
+
+def stop(store: JobStore, job: str, grace: timedelta) -> JobView:
+    """Send SIGTERM to the job root, then SIGKILL after `grace`. Its exit ends the whole tree. Does nothing to
+    an ended job.
+
+    :raises JobNotStoppedError: it still has not ended.
+    :raises JobOutOfSightError, PartOfJobError: it can't be stopped from here.
+    """
+    view = store.find(job)
+    view.refuse_out_of_sight()
+    if view.state is not JobState.RUNNING:
+        return view
+    record = view.record
+    with suppress(ProcessLookupError, procfs.ProcessGoneError):
+        # A standby might take SIGTERM for a notice.
+        os.kill(record.root_pid if record.standby else record.init, signal.SIGTERM)
+    view = wait(store, job, grace)
+    if view.state is JobState.RUNNING:
+        kill_root(record)
+        # Its memory may take long to free, however short the grace was.
+        limit = max(grace, deadlines.STOP_GRACE)
+        view = wait(store, job, limit)
+        if view.state is JobState.RUNNING:
+            raise JobNotStoppedError(job=job, seconds=limit.total_seconds(), evidence=[f"pid {record.init}"])
+    return view
+
+
+def kill_root(record: JobRecord) -> None:
+    """SIGKILL the job root; cw-init writes its status and ends the rest."""
+    with suppress(ProcessLookupError, procfs.ProcessGoneError):
+        os.kill(record.root_pid, signal.SIGKILL)
