@@ -12,9 +12,11 @@ from cw_snapshot.snapshot.files import linked as linked_files
 from cw_snapshot.snapshot.files import lost_state, terminals, watches
 from cw_snapshot.snapshot.files import timers as timer_images
 from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.kernel.roots import Root
 from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
 
-_WHILE_STOPPED: tuple[Callable[[Path, Path], list[Finding]], ...] = (linked_files.mend,)
+_WHILE_STOPPED: tuple[Callable[[Path, Root], list[Finding]], ...] = (linked_files.mend,)
 _AT_LEISURE: tuple[Callable[[Path], list[Finding]], ...] = (timer_images.mend, lost_state.of_dump)
 _OF_OLDER_SNAPSHOTS: tuple[Callable[[Path], object], ...] = (timer_images.mend,)
 
@@ -25,7 +27,7 @@ def prepare(folder: Path, members: Sequence[Member]) -> None:
     watches.prepare(folder, members)
 
 
-def while_stopped(folder: Path, root: Path) -> list[Finding]:
+def while_stopped(folder: Path, root: Root) -> list[Finding]:
     """Within the pause: only what can't be known any more once the job runs.
 
     :param folder: criu's images.
@@ -40,14 +42,14 @@ def at_leisure(folder: Path) -> list[Finding]:
     return [finding for mend in _AT_LEISURE for finding in mend(folder)]
 
 
-def before_restore(folder: Path) -> list[str]:
+def before_restore(folder: Path, root: Root = ROOT) -> list[str]:
     """Make the images fit this machine, after the job's files are in place. `folder` must be removed once
     the job runs.
 
     :returns: notes for the user.
     """
     before_export(folder)
-    return [*watches.replace_gone(folder), *terminals.renumber(folder)]
+    return [*watches.replace_gone(folder, root), *terminals.renumber(folder, root)]
 
 
 def before_export(folder: Path) -> None:

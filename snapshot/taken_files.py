@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Collection, Iterable
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 from cw_snapshot.snapshot import privileges
 from cw_snapshot.snapshot.describe import RootFacts
@@ -16,6 +17,7 @@ from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.carried import CarriedBytes
 from cw_snapshot.snapshot.files.survey import outputs_of
 from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.kernel.roots import Root
 from cw_snapshot.snapshot.preflight import restorability
 
 
@@ -26,13 +28,23 @@ class TakenFiles:
     :param goes_on: the job keeps running after the take.
     """
 
-    def __init__(self, root: Path, *, goes_on: bool) -> None:
+    def __init__(self, root: Root, *, goes_on: bool) -> None:
         self._root = root
         self._goes_on = goes_on
         self._evidence = file_evidence.StopEvidence([], {})
         self._privileges: list[Finding] = []
         self.records: list[file_records.FileRecord] = []
         self.places: list[place_evidence.Place] = []
+
+    def preflight(self) -> list[Finding]:
+        """Findings about what a container has written."""
+        return []
+
+    def prepare(self, images: Path, mapped: Collection[str]) -> None:
+        """Before the pause: read ahead what a container has written."""
+
+    def stopped(self) -> None:
+        """The job has stopped: catch up with it in the background."""
 
     def at_stop(self, images: Path, mapped: Collection[str], left: Callable[[], timedelta]) -> None:
         """In the pause; see :func:`.files.evidence.at_stop`."""
@@ -69,7 +81,14 @@ class TakenFiles:
         self._find_places(images, job)
         return self._evidence.carried
 
+    def metadata(self) -> dict[str, Any]:
+        """Additions to the tree's metadata."""
+        return {}
+
+    def close(self) -> None:
+        """End any work in the background."""
+
     def _find_places(self, images: Path, job: RootFacts) -> None:
         needed = place_evidence.temporary(job.tmpdir, self._root, job.began, job.uid)
-        needed += place_evidence.imaged(images)
+        needed += place_evidence.imaged(images, self._root)
         self.places = place_evidence.read(needed, self._root, job.began, self._evidence.records)

@@ -18,6 +18,8 @@ from cw_snapshot.snapshot.criu.images import O_ACCMODE
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE, Descriptor, Mapping
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, look
 
 _READ_BYTES = 16 << 20
 """Bytes read between two deadline checks; takes 10 ms."""
@@ -107,18 +109,27 @@ def _next_data(fd: int, at: int) -> int | None:
         raise
 
 
-def on_tmpfs(path: Path) -> bool:
+def on_tmpfs(path: Path, root: Root = ROOT) -> bool:
     """Whether a file's bytes live in memory only."""
     try:
-        return path.stat().st_dev in tmpfs_devices(os.getpid())
+        return look(path, root).st_dev in tmpfs_below(root)
     except OSError:
         return False
 
 
+def tmpfs_below(root: Root) -> set[int]:
+    """Device numbers of the tmpfs that a job with this root folder sees."""
+    return _tmpfs_in(root.mountinfo) if isinstance(root, ContainerRoot) else tmpfs_devices(os.getpid())
+
+
 def tmpfs_devices(pid: int) -> set[int]:
     """Device numbers of the tmpfs that a process has mounted."""
+    return _tmpfs_in((procfs.PROC / str(pid) / "mountinfo").read_bytes())
+
+
+def _tmpfs_in(mountinfo: bytes) -> set[int]:
     found = set()
-    for line in os.fsdecode((procfs.PROC / str(pid) / "mountinfo").read_bytes()).split("\n"):
+    for line in os.fsdecode(mountinfo).split("\n"):
         fields = line.split(" ")
         if "-" in fields and fields[fields.index("-") + 1] == "tmpfs":
             major, minor = fields[2].split(":")

@@ -22,9 +22,10 @@ from pathlib import Path, PurePosixPath
 from blake3 import blake3
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.files.carried import CarriedBytes, tmpfs_devices
+from cw_snapshot.snapshot.files.carried import CarriedBytes, tmpfs_below
 from cw_snapshot.snapshot.files.kinds import draft_kind
 from cw_snapshot.snapshot.files.records import FileRecord, by_path, is_volatile, lead, leading
+from cw_snapshot.snapshot.kernel.roots import Root
 from cw_snapshot.snapshot.kernel.trusted_paths import Held, hold, look
 
 _FULL_DIGEST_BYTES = 64 << 20
@@ -125,7 +126,7 @@ def _unlimited() -> timedelta:
 
 def at_stop(
     found: Sequence[FileRecord],
-    root: Path,
+    root: Root,
     mapped: Collection[str],
     left: Callable[[], timedelta] = _unlimited,
 ) -> StopEvidence:
@@ -141,7 +142,7 @@ def at_stop(
         if lead(group).writable or not group[0].build_id:  # a library can wait
             groups[path] = _looked_at(group, root)
     carried: dict[str, CarriedBytes] = {}
-    for record in carried_at_stop(_all(groups), tmpfs_devices(os.getpid())):
+    for record in carried_at_stop(_all(groups), tmpfs_below(root)):
         in_time = partial(_in_time, left, record.path)
         in_time()
         with suppress(OSError), hold(record.path, root) as file:  # on NFS root may be nobody
@@ -166,7 +167,7 @@ def _carry(group: list[FileRecord], data: CarriedBytes, carried: dict[str, Carri
     return [replace(record, carried=stream) for record in group]
 
 
-def _looked_at(group: list[FileRecord], root: Path) -> list[FileRecord]:
+def _looked_at(group: list[FileRecord], root: Root) -> list[FileRecord]:
     try:
         now = look(group[0].path, root)
     except OSError:
@@ -189,7 +190,7 @@ def with_facts(record: FileRecord, now: os.stat_result) -> FileRecord:
 
 
 def soon_after(
-    evidence: StopEvidence, root: Path, written: Collection[int], *, quiet_before: float = 0.0
+    evidence: StopEvidence, root: Root, written: Collection[int], *, quiet_before: float = 0.0
 ) -> StopEvidence:
     """Read what the job is likely to delete, rename or extend soon.
 
@@ -199,7 +200,7 @@ def soon_after(
     :raises SharedFileMissedError: one on a tmpfs was mapped too late to be carried.
     """
     groups, carried = by_path(evidence.records), dict(evidence.carried)
-    in_memory = tmpfs_devices(os.getpid())
+    in_memory = tmpfs_below(root)
     for path, known in groups.items():
         group = known if known[0].ino else _looked_at(known, root)
         if any(r.mapped or r.id in written for r in group):
@@ -218,7 +219,7 @@ def soon_after(
 
 
 def _carry_volatile(
-    groups: dict[str, list[FileRecord]], root: Path, carried: dict[str, CarriedBytes]
+    groups: dict[str, list[FileRecord]], root: Root, carried: dict[str, CarriedBytes]
 ) -> None:
     for record in carried_later(_all(groups)):
         with suppress(OSError), hold(record.path, root) as file:
@@ -228,7 +229,7 @@ def _carry_volatile(
                     groups[record.path] = _carry(groups[record.path], data, carried)
 
 
-def since(earlier: Iterable[FileRecord], evidence: StopEvidence, root: Path) -> StopEvidence:
+def since(earlier: Iterable[FileRecord], evidence: StopEvidence, root: Root) -> StopEvidence:
     """Complete :func:`at_stop` within the pause of a move, without hashing anything.
 
     :param earlier: complete records of the pre-copy. Those of unchanged read-only files still hold.
@@ -249,7 +250,7 @@ def _version(record: FileRecord) -> object:
     return record.size, record.mode, record.build_id or (record.ino, record.mtime_ns)
 
 
-def _digest_of_head(record: FileRecord, root: Path, sampled: bool) -> str:
+def _digest_of_head(record: FileRecord, root: Root, sampled: bool) -> str:
     """Digest what a growing file held at the stop, to distinguish it from a later file of the same name."""
     with suppress(OSError), hold(present_name(record, root) or record.path, root) as file:
         if _is_same(record, file):
@@ -257,7 +258,7 @@ def _digest_of_head(record: FileRecord, root: Path, sampled: bool) -> str:
     return ""
 
 
-def present_name(record: FileRecord, root: Path) -> str:
+def present_name(record: FileRecord, root: Root) -> str:
     """The path that the record's inode has now, if it is still in its folder; else empty. Device numbers are
     not compared: a shared file system has a different one on each node."""
     with suppress(OSError):
@@ -269,7 +270,7 @@ def present_name(record: FileRecord, root: Path) -> str:
     return ""
 
 
-def after_go(evidence: StopEvidence, root: Path) -> list[FileRecord]:
+def after_go(evidence: StopEvidence, root: Root) -> list[FileRecord]:
     """Complete the records with digests."""
     groups = by_path(evidence.records)
     for path, group in groups.items():
@@ -284,7 +285,7 @@ def after_go(evidence: StopEvidence, root: Path) -> list[FileRecord]:
     return _all(groups)
 
 
-def _digest_if_unchanged(record: FileRecord, root: Path, *, sampled: bool) -> str:
+def _digest_if_unchanged(record: FileRecord, root: Root, *, sampled: bool) -> str:
     with suppress(OSError), hold(record.path, root) as file:
         if _unchanged(record, file):
             content = digest(file.path, record.size, sampled=sampled)

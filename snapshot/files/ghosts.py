@@ -13,11 +13,13 @@ import stat
 import struct
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, absolute
-from cw_snapshot.snapshot.kernel.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.roots import Root, as_its_user
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, hold, look
 
 _GHOST = 1
 """criu/images/remap-file-path.proto."""
@@ -46,7 +48,7 @@ def write_image(folder: Path, number: int, file: Path) -> None:
             shutil.copyfileobj(source, image)
 
 
-def names(folder: Path) -> list[Path]:
+def names(folder: Path, root: Root = ROOT) -> list[Path]:
     """The names that the ghosts of the images in `folder` have while criu restores them."""
     path = folder / "remap-fpath.img"
     if not path.exists():
@@ -58,7 +60,7 @@ def names(folder: Path) -> list[Path]:
     }
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     return [
-        _reachable(Path(f"{absolute(e.reg.name)}.cr.{remaps[e.id]:x}.ghost"))
+        _reachable(Path(f"{absolute(e.reg.name)}.cr.{remaps[e.id]:x}.ghost"), root)
         for e in entries
         if e.id in remaps and e.HasField("reg")
     ]
@@ -80,15 +82,22 @@ def set_apart(folder: Path, tree: int) -> None:
     images.store(folder / "files.img", entries)
 
 
-def _reachable(path: Path) -> Path:
+def _reachable(path: Path, root: Root) -> Path:
     parent = path.parent
-    while not parent.is_dir() and parent != parent.parent:
+    while not _is_folder(parent, root) and parent != parent.parent:
         parent = parent.parent
     return parent / path.name
 
 
-def remove(ghosts: Iterable[Path]) -> None:
+def _is_folder(path: Path, root: Root) -> bool:
+    try:
+        return stat.S_ISDIR(look(path, root).st_mode)
+    except OSError:
+        return False
+
+
+def remove(ghosts: Iterable[Path], root: Root = ROOT) -> None:
     """Remove the ghosts that a restore left behind. No restore of these images may be running."""
     for ghost in ghosts:
-        with suppress(OSError), hold(ghost.parent) as folder:  # usually absent
-            os.unlink(ghost.name, dir_fd=folder.fd)
+        with suppress(OSError), hold(ghost.parent, root) as folder:  # usually absent
+            as_its_user(root, partial(os.unlink, ghost.name, dir_fd=folder.fd))

@@ -39,7 +39,9 @@ from cw_snapshot.snapshot.files.records import absolute, under
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.procfs import PROC, Descriptor, Mapping, ProcessGoneError
+from cw_snapshot.snapshot.kernel.roots import Root, of_process
 from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.trusted_paths import exists, hold, look_at_name
 
 NOTES = "links"
 _DELETED = " (deleted)"
@@ -128,19 +130,19 @@ def _is_deleted(name: str) -> bool:
 def _is_called(pid: int, name: str, seen: os.stat_result) -> bool:
     """Whether the suffix is really part of the file's name."""
     try:
-        now = (PROC / str(pid) / "root" / name.lstrip("/")).stat()
-    except OSError:
+        now = look_at_name(name, of_process(pid))
+    except (OSError, ProcessGoneError):
         return False
     return (now.st_dev, now.st_ino) == (seen.st_dev, seen.st_ino)
 
 
-def other_name(root: Path, deleted: str, identity: Identity) -> str | None:
+def other_name(root: Root, deleted: str, identity: Identity) -> str | None:
     """A name that a file has in the folder of its deleted one, absolute as the job sees it.
 
     :param root: our path to the job's file system root.
     """
     folder = str(Path(deleted).parent)
-    with suppress(OSError), os.scandir(under(root, folder)) as entries:
+    with suppress(OSError), hold(folder, root) as held, os.scandir(held.path) as entries:
         for entry in entries:
             if entry.inode() != identity[1] or not _fits_an_image(entry.name):
                 continue
@@ -148,6 +150,13 @@ def other_name(root: Path, deleted: str, identity: Identity) -> str | None:
             if (now.st_dev, now.st_ino) == identity:
                 return str(Path(folder, entry.name))
     return None
+
+
+def _other_name_for(pid: int, one: LinkedFile) -> str | None:
+    try:
+        return other_name(of_process(pid), one.deleted, one.identity)
+    except (OSError, ProcessGoneError):
+        return None
 
 
 def _fits_an_image(name: str) -> bool:
@@ -162,9 +171,8 @@ def findings(
     who: str, pid: int, descriptors: Sequence[Descriptor], mappings: Sequence[Mapping]
 ) -> Iterator[Finding]:
     """Findings about a process's linked files that a snapshot can't capture as they are."""
-    root = PROC / str(pid) / "root"
     for one in find(pid, descriptors, mappings):
-        if other_name(root, one.deleted, one.identity) is not None:
+        if _other_name_for(pid, one) is not None:
             continue
         if one.written or one.size > procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS:
             yield Finding(
@@ -173,7 +181,7 @@ def findings(
                 "the name by which a file was opened is deleted; the file has another one, but not in that "
                 "folder, and a restore could not find it",
                 f"{who} {one.where}",
-                f"give it a name there: {_link_command(root, one)}",
+                f"give it a name there: {_link_command(pid, one)}",
             )
         elif one.read:
             yield Finding(
@@ -185,14 +193,17 @@ def findings(
             )
 
 
-def _link_command(root: Path, one: LinkedFile) -> str:
+def _link_command(pid: int, one: LinkedFile) -> str:
     """A command that gives a file a name again. Both paths go through the process: the kernel links only
     within one mount."""
+    root = PROC / str(pid) / "root"
     target = under(root, one.deleted)
-    if os.path.lexists(target):
+    if exists(one.deleted, root):
         target = target.with_name(f"{target.name}.{one.identity[1]}")
     command = f"ln -L {one.path} {shlex.quote(str(target))}"
-    return command if target.parent.is_dir() else f"mkdir -p {shlex.quote(str(target.parent))} && {command}"
+    if exists(Path(one.deleted).parent, root):
+        return command
+    return f"mkdir -p {shlex.quote(str(target.parent))} && {command}"
 
 
 def prepare(folder: Path, members: Iterable[Member]) -> None:
@@ -210,7 +221,7 @@ def prepare(folder: Path, members: Iterable[Member]) -> None:
     with (folder / NOTES).open("w", encoding="utf-8") as notes:
         for identity, (one, pid) in found.items():
             device, inode = identity
-            name = other_name(PROC / str(pid) / "root", one.deleted, identity)
+            name = _other_name_for(pid, one)
             if name is not None:
                 notes.write(_named(identity, name, written=one.written))
             elif not one.written:
@@ -261,7 +272,7 @@ class _Notes:
                 self.links[link] = tuple(file)
 
 
-def mend(folder: Path, root: Path) -> list[Finding]:
+def mend(folder: Path, root: Root) -> list[Finding]:
     """Replace criu's links with the files' remaining names, while the job is stopped.
 
     :param folder: criu's images.
@@ -284,9 +295,7 @@ def mend(folder: Path, root: Path) -> list[Finding]:
         deleted = absolute(file.reg.name)
         if _DELETED_ON_NFS.fullmatch(Path(deleted).name):
             if seen not in notes.copies:
-                notes.copies[seen] = _copy_now(
-                    folder, len(notes.copies), under(root, deleted), (seen[0], seen[1])
-                )
+                notes.copies[seen] = _copy_now(folder, len(notes.copies), root, deleted, (seen[0], seen[1]))
             remap.remap_type, remap.remap_id = _GHOST, notes.copies[seen]
         elif name := _name_of(notes, folder, root, deleted, (seen[0], seen[1])):
             file.reg.name = name
@@ -300,20 +309,21 @@ def mend(folder: Path, root: Path) -> list[Finding]:
     return []
 
 
-def _copy_now(folder: Path, copies: int, file: Path, identity: Identity) -> int:
+def _copy_now(folder: Path, copies: int, root: Root, file: str, identity: Identity) -> int:
     number = _FIRST_COPY + copies + 1
     try:
-        _copy(folder, number, file, identity)
+        with hold(file, root) as held:
+            _copy(folder, number, held.path, identity)
     except OSError as error:  # root may be nobody there
         raise NamelessFileError(path=file, evidence=[str(error)]) from error
     return number
 
 
-def _name_of(notes: _Notes, folder: Path, root: Path, deleted: str, identity: Identity) -> str | None:
+def _name_of(notes: _Notes, folder: Path, root: Root, deleted: str, identity: Identity) -> str | None:
     name = notes.names.get(identity)
     if name is not None:
         with suppress(OSError):
-            now = under(root, name).lstat()
+            now = look_at_name(name, root)
             if (now.st_dev, now.st_ino) == identity:
                 return name
     if (name := other_name(root, deleted, identity)) is not None:

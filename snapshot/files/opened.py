@@ -8,6 +8,7 @@ restore and gains nothing.
 from __future__ import annotations
 
 import os
+import stat
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -17,7 +18,16 @@ from cw_snapshot.snapshot.files.place_evidence import Need, imaged
 from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolute
 from cw_snapshot.snapshot.files.survey import FilesDifferError, foreign
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.trusted_paths import ForeignLinkError, hold
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root, as_its_user
+from cw_snapshot.snapshot.kernel.trusted_paths import (
+    ROOT,
+    ForeignLinkError,
+    hold,
+)
+
+_ACCESS = (os.R_OK, os.W_OK, os.R_OK | os.W_OK, os.R_OK | os.W_OK)
+"""By the access mode of open(2)."""
+_TERMINALS = ("/dev/pts/", "/dev/ptmx")
 
 
 class OpenedFiles:
@@ -26,27 +36,35 @@ class OpenedFiles:
     :raises FilesDifferError: a name leads to somebody else's file.
     """
 
-    def __init__(self, folder: Path, records: Iterable[FileRecord]) -> None:
+    def __init__(self, folder: Path, records: Iterable[FileRecord], root: Root = ROOT) -> None:
+        self._root = root
         self._folder = folder
         self._records = {record.id: record for record in records}
         self._exposed: dict[int, str] = {}
         """The paths that a user can change, by id, with root's links resolved."""
+        self._access: dict[int, int] = {}
+        self._inside: set[tuple[int, int, int]] = set()
         deleted = images.remapped(folder)
         for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-            if entry.HasField("reg") and not (path := absolute(entry.reg.name)).startswith(KERNEL_S_OWN):
+            if not entry.HasField("reg") or entry.reg.ext:
+                continue
+            if not (path := absolute(entry.reg.name)).startswith(KERNEL_S_OWN):
                 if entry.id in deleted:
                     self._check_name(str(Path(path).parent))
                 elif exposed := self._check_name(path, entry.id):
                     self._exposed[entry.id] = exposed
-        for place in imaged(folder):
+                    self._access[entry.id] = _ACCESS[entry.reg.flags & images.O_ACCMODE]
+        for place in imaged(folder, root):
             if place.need is Need.SOCKET:
                 self._check_name(place.path)
 
     def _check_name(self, path: str, file_id: int = 0) -> str:
         """Returns the resolved path if a user can change where it leads; else empty."""
         try:
-            with hold(path) as held:
+            with hold(path, self._root) as held:
                 self._check_owner(file_id, held.stat)
+                if isinstance(self._root, ContainerRoot):
+                    return "" if path.startswith(_TERMINALS) else path
                 return os.readlink(held.path) if held.exposed else ""
         except ForeignLinkError as error:
             raise FilesDifferError(count=1, evidence=[f"{path}: {error.strerror}"]) from error
@@ -72,7 +90,30 @@ class OpenedFiles:
         opened = os.readlink(link)
         if opened != path:
             raise FilesDifferError(count=1, evidence=[f"{path}: it led to {opened} during the restore"])
-        self._check_owner(file_id, link.stat())
+        now = link.stat()
+        self._check_owner(file_id, now)
+        if isinstance(self._root, ContainerRoot) and (file_id, now.st_dev, now.st_ino) not in self._inside:
+            if why := self._why_not_inside(self._root, file_id, path, now):
+                raise FilesDifferError(count=1, evidence=[f"{path}: {why}"])
+            self._inside.add((file_id, now.st_dev, now.st_ino))
+
+    def _why_not_inside(self, root: ContainerRoot, file_id: int, path: str, opened: os.stat_result) -> str:
+        """The name proves nothing here: a file of the host may have the same."""
+        try:
+            with hold(path, root) as held:
+                if not os.path.samestat(held.stat, opened):
+                    return "it led to another file during the restore"
+                record = self._records.get(file_id)
+                wanted = self._access[file_id] | (os.W_OK if record and record.mapped else 0)
+                if stat.S_ISDIR(opened.st_mode):
+                    wanted = os.X_OK
+                # A sandbox's user can mount any file of the host at this path.
+                if root.user and opened.st_uid != root.user[0]:
+                    allowed = as_its_user(root, lambda: os.access(held.path, wanted, effective_ids=True))
+                    return "" if allowed else f"uid {root.user[0]} may not open it"
+        except OSError as error:
+            return f"it can't be opened: {error.strerror}"
+        return ""
 
     def _links(self, ns_pid: int, pid: int) -> Iterator[tuple[int, str]]:
         """File ids, each with its link in /proc/PID."""

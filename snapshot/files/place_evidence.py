@@ -20,8 +20,9 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolute, is_volatile, under
-from cw_snapshot.snapshot.kernel.trusted_paths import hold, look
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolute, is_volatile
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, Held, hold, resolve
 
 _ESTABLISHED = 1
 """include/net/tcp_states.h; such a socket has the name of the one that it was accepted from."""
@@ -75,44 +76,47 @@ class Place:
         return cls(**{**data, "need": Need(data["need"])})
 
 
-def imaged(folder: Path) -> list[Place]:
+def imaged(folder: Path, root: Root = ROOT) -> list[Place]:
     """The places that criu's images in `folder` need. Deleted ones are omitted: criu creates them
     temporarily."""
     deleted = images.remapped(folder)
     found: dict[str, Place] = {}
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        if entry.HasField("reg") and entry.id not in deleted:
+        if entry.HasField("reg") and entry.id not in deleted and not entry.reg.ext:
             reg = entry.reg
             path = absolute(reg.name)
             need = {stat.S_IFDIR: Need.FOLDER, stat.S_IFIFO: Need.FIFO}.get(stat.S_IFMT(reg.mode))
             if need and not path.startswith(KERNEL_S_OWN):
                 found[path] = Place(path, need, stat.S_IMODE(reg.mode))
-        elif entry.HasField("usk") and (path := _bound(entry.usk)):
+        elif entry.HasField("usk") and (path := _bound(entry.usk, root)):
             perms = entry.usk.file_perms
             found[path] = Place(path, Need.SOCKET, stat.S_IMODE(perms.mode), perms.uid, perms.gid)
     return list(found.values())
 
 
-def _bound(usk: Any) -> str:
+def _bound(usk: Any, root: Root) -> str:
     """Where criu will bind a socket in the file system; empty: nowhere (criu/sk-unix.c, bind_unix_sk)."""
     name = os.fsdecode(bytes(usk.name).rstrip(b"\0"))
     accepted = usk.type != _SOCK_DGRAM and usk.state == _ESTABLISHED
     if not name or usk.name[:1] == b"\0" or usk.deleted or accepted or usk.uflags & _EXTERNAL:
         return ""
-    return _resolved(os.path.normpath(PurePosixPath("/", usk.name_dir, name)), usk.file_perms.uid)
+    return _resolved(os.path.normpath(PurePosixPath("/", usk.name_dir, name)), usk.file_perms.uid, root)
 
 
-def _resolved(socket: str, uid: int) -> str:
+def _resolved(socket: str, uid: int, root: Root = ROOT) -> str:
     """A socket's name is what the job passed to bind(2), links included. A user's socket may follow any link
-    into a folder of that user's; other links stay in the path, to be checked like all."""
+    into a folder of that user's; other links stay in the path, to be checked like all. In a container it may
+    follow those that stay inside, such as /var/run."""
     path = Path(socket)
     with suppress(OSError, RuntimeError):  # gone, or a loop
+        if isinstance(root, ContainerRoot):
+            return str(Path(resolve(path.parent, root), path.name))
         if uid and path.parent.stat().st_uid == uid:
             return str(path.parent.resolve() / path.name)
     return socket
 
 
-def temporary(tmpdir: str, root: Path, began: float, uid: int) -> list[Place]:
+def temporary(tmpdir: str, root: Root, began: float, uid: int) -> list[Place]:
     """Folders that the job has probably made with mkdtemp or `mktemp -d`, the oldest first.
 
     A program may hold nothing open in one and still count on it, as wandb does. Nothing proves who made a
@@ -128,7 +132,7 @@ def temporary(tmpdir: str, root: Path, began: float, uid: int) -> list[Place]:
     return [Place(path, Need.ABOVE, _PRIVATE, uid, made=True) for _, path in sorted(found)[:_MOST_TEMPORARY]]
 
 
-def read(places: Iterable[Place], root: Path, began: float, files: Sequence[FileRecord]) -> list[Place]:
+def read(places: Iterable[Place], root: Root, began: float, files: Sequence[FileRecord]) -> list[Place]:
     """Add file system facts to the places, and add the folders that contain them and the job's files.
 
     :param root: our path to the job's file system root.
@@ -151,19 +155,23 @@ def read(places: Iterable[Place], root: Path, began: float, files: Sequence[File
     return sorted(known, key=lambda place: place.path)
 
 
-def _seen(place: Place, root: Path, began: float, kept: Collection[str]) -> Place:
-    path = under(root, place.path)
+def _seen(place: Place, root: Root, began: float, kept: Collection[str]) -> Place:
     try:
-        now = look(place.path, root)
+        with hold(place.path, root) as held:
+            return _with_facts(place, held, began, kept)
     except OSError:  # the running job may have just removed it
         return place
+
+
+def _with_facts(place: Place, held: Held, began: float, kept: Collection[str]) -> Place:
+    now = held.stat
     place = replace(place, mode=stat.S_IMODE(now.st_mode), uid=now.st_uid, gid=now.st_gid)
     if not place.volatile or place.need in (Need.FIFO, Need.SOCKET):
         return replace(place, made=place.need is not Need.FOLDER)
-    own = (born(path) or 0) >= began
+    own = (born(held) or 0) >= began
     if place.need is Need.ABOVE and not own:
         return place  # the rest of it is not the job's
-    entries = sum(1 for _ in _content(path, place.path, kept))
+    entries = sum(1 for _ in _content(held.path, place.path, kept))
     return replace(place, made=own or not entries, entries=entries)
 
 
@@ -179,16 +187,16 @@ def _content(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
                 return
 
 
-_AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _STATX_BTIME = -100, 0x100, 0x800
+_AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _AT_EMPTY_PATH, _STATX_BTIME = -100, 0x100, 0x1000, 0x800
 _BIRTH = struct.Struct("=I76xqI")
 """struct statx (linux/stat.h): what is known, and stx_btime."""
 
 
-def born(path: Path) -> float | None:
+def born(file: Path | Held) -> float | None:
     """A file's creation time in seconds since 1970; None if the file system does not report it."""
     buffer = ctypes.create_string_buffer(256)
-    name = os.fsencode(path)
-    if ctypes.CDLL(None).statx(_AT_FDCWD, name, _AT_SYMLINK_NOFOLLOW, _STATX_BTIME, buffer):
+    at, name = (file.fd, b"") if isinstance(file, Held) else (_AT_FDCWD, os.fsencode(file))
+    if ctypes.CDLL(None).statx(at, name, _AT_SYMLINK_NOFOLLOW | _AT_EMPTY_PATH, _STATX_BTIME, buffer):
         return None
     known, seconds, nanoseconds = _BIRTH.unpack_from(buffer)
     return seconds + nanoseconds / 1e9 if known & _STATX_BTIME else None

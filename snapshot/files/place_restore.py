@@ -17,7 +17,8 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.place_evidence import Need, Place
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.rules import Act, Decision
-from cw_snapshot.snapshot.kernel.trusted_paths import hold, look
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root, viewer
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, hold, look
 from cw_snapshot.snapshot.network.socket_peers import unix_listeners
 
 _KINDS = {
@@ -52,13 +53,13 @@ def _lost(place: Place) -> str:
     return f", and {place.entries} file(s) that it had are not in the snapshot" if place.entries else ""
 
 
-def decide_all(places: Iterable[Place]) -> list[Decision]:
+def decide_all(places: Iterable[Place], root: Root = ROOT) -> list[Decision]:
     """Decide about every place; nothing is changed."""
-    listeners = unix_listeners(os.getpid())
+    listeners = unix_listeners(viewer(root))
     decisions = []
     for place in places:
         try:
-            now = look(place.path)
+            now = look(place.path, root)
             act, why = decide(place, now.st_mode, busy=place.path in listeners)
             if place.mode and now.st_uid not in (0, place.uid):
                 act, why = Act.REFUSE, f"it belongs to uid {now.st_uid}, and belonged to uid {place.uid}"
@@ -75,18 +76,19 @@ def _as_file(place: Place) -> FileRecord:
     return FileRecord(0, place.path, os.O_RDONLY, 0, 0, place.mode, place.uid, place.gid)
 
 
-def make(places: Sequence[Place], decisions: Sequence[Decision], notes: list[str]) -> None:
+def make(places: Sequence[Place], decisions: Sequence[Decision], notes: list[str], root: Root = ROOT) -> None:
     """Create the places as decided, with their owner and mode.
 
     :param notes: receives a line for each place immediately, because the next one may fail.
     """
+    maker = root.user[0] if isinstance(root, ContainerRoot) and root.user else os.geteuid()
     decided = {decision.record.path: decision for decision in decisions}
     for place in sorted(places, key=lambda place: place.path):  # folders before what is in them
         decision = decided[place.path]
         if decision.act is Act.CREATE:
             path = Path(place.path)
-            with hold(path.parent, make=0o755) as parent, suppress(FileExistsError):
-                _make_one(place, parent.fd, path.name)
+            with hold(path.parent, root, make=0o755) as parent, suppress(FileExistsError):
+                _make_one(place, parent.fd, path.name, maker)
                 notes.append(f"made {place.path} again; {decision.why}")
 
 
@@ -104,7 +106,7 @@ def forget_modes(folder: Path) -> None:
     images.store(path, entries)
 
 
-def _make_one(place: Place, parent: int, name: str) -> None:
+def _make_one(place: Place, parent: int, name: str, maker: int) -> None:
     if place.need is Need.FIFO:
         os.mkfifo(name, 0o600, dir_fd=parent)
         flags = os.O_RDWR | os.O_NONBLOCK
@@ -114,7 +116,7 @@ def _make_one(place: Place, parent: int, name: str) -> None:
     made = os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
     try:
         now = os.fstat(made)
-        if now.st_uid != os.geteuid() or not (stat.S_ISFIFO(now.st_mode) or os.listdir(made) == []):
+        if now.st_uid != maker or not (stat.S_ISFIFO(now.st_mode) or os.listdir(made) == []):
             raise OSError(errno.ESTALE, "it was replaced while it was being created", place.path)
         os.fchown(made, place.uid, place.gid)
         os.fchmod(made, place.mode or 0o700)

@@ -87,11 +87,11 @@ class FileRecord:
 
 def records(folder: Path) -> list[FileRecord]:
     """The regular files named in the images in `folder`. Deleted files are not among them: criu
-    carries those itself (ghost files)."""
+    carries those itself (ghost files). Nor are external ones, which a restore hands to criu."""
     deleted = images.remapped(folder)
     found = []
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        if not entry.HasField("reg") or entry.id in deleted:
+        if not entry.HasField("reg") or entry.id in deleted or entry.reg.ext:
             continue
         reg = entry.reg
         mode = reg.mode if reg.HasField("mode") else 0
@@ -122,7 +122,7 @@ def absolute(name: str | bytes) -> str:
 
 
 def under(root: Path, path: str) -> Path:
-    """Our path to a file of the job."""
+    """A path to a file of the job, for messages. To reach the file, use `trusted_paths`."""
     return root / path.lstrip("/")
 
 

@@ -20,7 +20,8 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.rules import Act, Decision
 from cw_snapshot.snapshot.files.survey import FilesDifferError, foreign, redirected, same_prefix
-from cw_snapshot.snapshot.kernel.trusted_paths import Held, hold, look
+from cw_snapshot.snapshot.kernel.roots import Root
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, Held, exists, hold, look
 
 PourFile = Callable[[FileRecord, int], None]
 """Writes the bytes of a carried file from the snapshot to the descriptor of a new file."""
@@ -47,6 +48,7 @@ def apply(
     tag: str,
     notes: list[str],
     own: Path | None = None,
+    root: Root = ROOT,
 ) -> dict[int, ImageEdit]:
     """Bring the files into the state that was decided.
 
@@ -67,10 +69,10 @@ def apply(
             moved = ours.setdefault(record.path, _place_for(Path(record.path).name, own, ours.values()))
         if record.path not in done:
             done.add(record.path)
-            notes += _change(decision, moved or Path(record.path), pour, tag)
+            notes += _change(decision, moved or Path(record.path), pour, tag, root)
         edits[record.id] = ImageEdit(name=str(moved)) if moved else ImageEdit(any_size=True)
         if decision.act is Act.KEEP:
-            end = look(record.path).st_size if record.pos >= record.size else None
+            end = look(record.path, root).st_size if record.pos >= record.size else None
             edits[record.id] = ImageEdit(any_size=True, pos=end)
             where = f"at its old offset, {record.pos}" if end is None else f"at its new end, {end}"
             notes.append(f"kept {record.path}; the job continues {where}")
@@ -83,66 +85,68 @@ def _place_for(name: str, own: Path, taken: Collection[Path]) -> Path:
     return own / str(len(taken)) / "native" / name if usual in taken else usual
 
 
-def _change(decision: Decision, path: Path, pour: PourFile, tag: str) -> Iterator[str]:
+def _change(decision: Decision, path: Path, pour: PourFile, tag: str, root: Root) -> Iterator[str]:
     """Make the change that a file needs, and describe it."""
     record = decision.record
-    fill = partial(pour if record.carried else partial(_copy_head, decision.source or record.path), record)
+    fill = partial(
+        pour if record.carried else partial(_copy_head, root, decision.source or record.path), record
+    )
     match decision.act:
         case Act.CREATE:
-            _create_as_it_was(path, record, fill)
+            _create_as_it_was(root, path, record, fill)
             yield f"created {path}" + (
                 f" from the first part of {decision.source}" if decision.source else ""
             )
         case Act.CREATE_EMPTY | Act.KEEP if decision.creates:
             with suppress(FileExistsError):  # another tree of the job shares it
-                _create(path, replace(record, mtime_ns=0), lambda _: None)
+                _create(root, path, replace(record, mtime_ns=0), lambda _: None)
             yield f"created {path}"
         case Act.REWIND:
-            saved = _unused(path, f".cw-tail-{tag}")
-            with _regular(record.path, record, decision.inode) as file:
+            saved = _unused(path, f".cw-tail-{tag}", root)
+            with _regular(root, record.path, record, decision.inode) as file:
                 private = replace(record, mode=0o600, mtime_ns=0)
-                _create(saved, private, partial(_copy, file, record.size, file.stat.st_size))
+                _create(root, saved, private, partial(_copy, file, record.size, file.stat.st_size))
                 os.truncate(file.path, record.size)
             yield f"cut {path} back to {record.size} bytes, the tail is in {saved}"
         case Act.REWRITE:
             # A new file: another process that has the old one mapped must not see it change.
-            saved = path.with_name(backup_name(path, tag))
-            _create_as_it_was(path, record, fill, aside=saved.name)
+            saved = path.with_name(backup_name(path, tag, root))
+            _create_as_it_was(root, path, record, fill, aside=saved.name)
             yield f"rewrote {path}, its former content is in {saved}"
         case Act.REDIRECT:
-            _create(path, record, fill)
+            _create(root, path, record, fill)
             yield f"redirected {record.path} to {path}"
     if decision.unproven:
         yield f"{record.path}: its first {record.size} bytes could not be fully compared with the snapshot"
 
 
-def backup_name(path: str | Path, tag: str) -> str:
+def backup_name(path: str | Path, tag: str, root: Root = ROOT) -> str:
     """The name that a file would get if :func:`apply` rewrote it now."""
-    return _unused(Path(path), f".cw-{tag}").name
+    return _unused(Path(path), f".cw-{tag}", root).name
 
 
-def _unused(beside: Path, suffix: str) -> Path:
+def _unused(beside: Path, suffix: str, root: Root) -> Path:
     """Add a suffix to the name, plus a number if that exists, so that no backup is overwritten."""
     path = beside.with_name(os.fsdecode(os.fsencode(beside.name)[:_LONGEST_STEM]) + suffix)
     number, found = 1, path
-    while os.path.lexists(found):
+    while exists(found, root):
         number += 1
         found = path.with_name(f"{path.name}.{number}")
     return found
 
 
 @contextmanager
-def _regular(path: str, record: FileRecord, inode: int = 0) -> Iterator[Held]:
+def _regular(root: Root, path: str, record: FileRecord, inode: int = 0) -> Iterator[Held]:
     """Hold a file of the record's owner; with `inode`, exactly the one that the decision covers."""
-    with hold(path) as file:
+    with hold(path, root) as file:
         now = file.stat
         if not stat.S_ISREG(now.st_mode) or foreign(record, now) or inode not in (0, now.st_ino):
             raise FilesDifferError(count=1, evidence=[f"{path}: it was replaced during the restore"])
         yield file
 
 
-def _copy_head(source: str, record: FileRecord, target: int) -> None:
-    with _regular(source, record) as file:
+def _copy_head(root: Root, source: str, record: FileRecord, target: int) -> None:
+    with _regular(root, source, record) as file:
         _copy(file, 0, record.size, target)
 
 
@@ -154,21 +158,21 @@ def _copy(file: Held, start: int, end: int, target: int) -> None:
             start += count
 
 
-def _create_as_it_was(path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
+def _create_as_it_was(root: Root, path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
     try:
-        _create(path, record, fill, aside)
+        _create(root, path, record, fill, aside)
     except FileExistsError:
-        with _regular(str(path), record) as file:  # another tree of the job may have made it just now
+        with _regular(root, str(path), record) as file:  # another tree of the job may have made it just now
             if not record.append and (file.stat.st_size != record.size or not same_prefix(record, file)):
                 raise
 
 
-def _create(path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
+def _create(root: Root, path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
     """Make a file with the owner, mode and time of a record.
 
     :param aside: the name for the file that is there now; without one, FileExistsError.
     """
-    with hold(path.parent, make=0o755) as folder:
+    with hold(path.parent, root, make=0o755) as folder:
         draft, final = folder.path / f".cw-new-{secrets.token_hex(8)}", folder.path / path.name
         try:
             fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

@@ -15,9 +15,12 @@ from cw_snapshot.snapshot.files.carried import on_tmpfs
 from cw_snapshot.snapshot.files.evidence import digest, present_name
 from cw_snapshot.snapshot.files.kinds import SQLITE_MAGIC, Kind, kind_of
 from cw_snapshot.snapshot.files.place_evidence import born
-from cw_snapshot.snapshot.files.records import FileRecord, by_path, is_volatile, lead, under
+from cw_snapshot.snapshot.files.records import FileRecord, by_path, is_volatile, lead
 from cw_snapshot.snapshot.files.rules import Act, Decision, FileNow, FilePolicy, decide
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, Held, hold, look
+
+_OF_THE_RUNTIME = ("/etc/hosts", "/etc/hostname", "/etc/resolv.conf")
 
 
 class FilesDifferError(CwError):
@@ -30,23 +33,27 @@ class FilesDifferError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def observe(record: FileRecord, root: Path = ROOT) -> FileNow:
+def observe(record: FileRecord, root: Root = ROOT) -> FileNow:
     """A file of the job as it is found now.
 
     :param root: our path to the job's file system root.
     """
     now = _observe(record, root)
-    if record.sequential and (made := born(under(root, record.path).parent)):
-        return replace(now, folder_newer=made > record.mtime_ns / 1e9)
+    if record.sequential:
+        with suppress(OSError), hold(Path(record.path).parent, root) as folder:
+            if made := born(folder):
+                return replace(now, folder_newer=made > record.mtime_ns / 1e9)
     return now
 
 
-def _observe(record: FileRecord, root: Path) -> FileNow:
+def _observe(record: FileRecord, root: Root) -> FileNow:
     try:
         with hold(record.path, root) as file:
             return replace(_found(record, file), inode=file.stat.st_ino)
     except FileNotFoundError:
-        return FileNow(False, renamed_to=_renamed_to(record, root), folder_gone=_folder_gone(record.path))
+        return FileNow(
+            False, renamed_to=_renamed_to(record, root), folder_gone=_folder_gone(record.path, root)
+        )
     except OSError as error:
         return FileNow(False, obstacle=f"it can't be opened: {error.strerror}")
 
@@ -95,7 +102,7 @@ def same_prefix(record: FileRecord, file: Held) -> bool | None:
     return None if record.sampled else True  # samples can only prove a difference
 
 
-def _renamed_to(record: FileRecord, root: Path) -> str:
+def _renamed_to(record: FileRecord, root: Root) -> str:
     if record.writable and record.digest and (name := present_name(record, root)):
         with suppress(OSError), hold(name, root) as file:
             own = stat.S_ISREG(file.stat.st_mode) and not foreign(record, file.stat)
@@ -104,9 +111,17 @@ def _renamed_to(record: FileRecord, root: Path) -> str:
     return ""
 
 
-def _folder_gone(path: str) -> bool:
-    nearest = next(folder for folder in Path(path).parents if folder.exists())
-    return nearest != Path(path).parent and not is_volatile(path) and not on_tmpfs(nearest)
+def _folder_gone(path: str, root: Root) -> bool:
+    nearest = next((folder for folder in Path(path).parents if _leads_somewhere(folder, root)), ROOT)
+    return nearest != Path(path).parent and not is_volatile(path) and not on_tmpfs(nearest, root)
+
+
+def _leads_somewhere(path: Path, root: Root) -> bool:
+    try:
+        look(path, root)
+    except OSError:
+        return False
+    return True
 
 
 def outputs_of(stdio: Mapping[str, str]) -> set[str]:
@@ -121,6 +136,7 @@ def decide_all(
     redirect_to: Path | None = None,
     own_log: str = "",
     outputs: Collection[str] = (),
+    root: Root = ROOT,
 ) -> list[Decision]:
     """Decide about every file. All records of a file share its fate; the leading one comes first.
 
@@ -131,22 +147,37 @@ def decide_all(
     groups, decisions = by_path(records), list[Decision]()
     for group in groups.values():
         first = lead(group)
-        now = observe(first)
+        now = observe(first, root)
         kind = kind_of(first, paths=groups, outputs=outputs, sqlite=now.sqlite)
         decision = decide(
             first, now, policy, Kind.OWN_LOG if first.path == own_log and first.append else kind
         )
+        if isinstance(root, ContainerRoot):
+            decision = _in_container(decision, now)
         decision = replace(decision, inode=now.inode)
-        if decision.act is Act.REDIRECT and redirect_to and (why := _taken(redirected(first, redirect_to))):
+        if (
+            decision.act is Act.REDIRECT
+            and redirect_to
+            and (why := _taken(redirected(first, redirect_to), root))
+        ):
             decision = Decision(first, Act.REFUSE, f"{why}; name another DIR")
         decisions += [decision, *(replace(decision, record=r) for r in group if r is not first)]
     return decisions
 
 
-def _taken(target: Path) -> str:
+def _in_container(decision: Decision, now: FileNow) -> Decision:
+    record = decision.record
+    if record.path in _OF_THE_RUNTIME and not record.writable and stat.S_ISREG(now.mode):
+        return Decision(record, Act.APPEND, "every container has its own")
+    if record.our_launcher and decision.creates:  # nothing of a container goes into the state directory
+        return Decision(record, Act.REFUSE, "it is missing in this container, or is another build")
+    return decision
+
+
+def _taken(target: Path, root: Root) -> str:
     """Why no file can be made there; else empty."""
     try:
-        look(target)
+        look(target, root)
     except FileNotFoundError:
         return ""
     except OSError as error:
@@ -160,6 +191,6 @@ def redirected(record: FileRecord, folder: Path) -> Path:
 
 
 def refuse_if_needed(decisions: Sequence[Decision]) -> None:
-    """Raise :class:`FilesDifferError` with one line forevery file that blocks the restore."""
+    """Raise :class:`FilesDifferError` with one line for every file that blocks the restore."""
     if lines := sorted({f"{d.record.path}: {d.why}" for d in decisions if d.act is Act.REFUSE}):
         raise FilesDifferError(count=len(lines), evidence=lines)

@@ -13,6 +13,8 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
+from cw_snapshot.snapshot.kernel.roots import Root
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, hold
 
 _MASTERS = ("/dev/ptmx", "/dev/pts/ptmx")
 _SLAVE_MAJOR = 136
@@ -78,7 +80,7 @@ def new_numbers(own: Collection[int], taken: Collection[int]) -> dict[int, int]:
     return dict(zip(sorted(set(own) - free), sorted(free - set(own), reverse=True), strict=False))
 
 
-def renumber(folder: Path) -> list[str]:
+def renumber(folder: Path, root: Root = ROOT) -> list[str]:
     """Before a restore: move the job's terminals to numbers that this machine can give them.
 
     :returns: notes for the user.
@@ -89,7 +91,10 @@ def renumber(folder: Path) -> list[str]:
     ends = images.load(path, "tty", "tty_info_entry")
     ptys = [end for end in ends if end.HasField("pty")]
     own = {end.pty.index for end in ptys if end.id & 1}  # masters (criu/tty.c, tty_gen_id)
-    moved = new_numbers(own, {int(p.name) for p in Path("/dev/pts").glob("[0-9]*")})
+    taken: set[int] = set()
+    with suppress(OSError), hold("/dev/pts", root) as terminals:
+        taken = {int(name) for name in os.listdir(terminals.path) if name.isdecimal()}
+    moved = new_numbers(own, taken)
     if not moved:
         return []
     for end in ptys:

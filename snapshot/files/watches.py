@@ -11,12 +11,14 @@ from __future__ import annotations
 import ctypes
 import os
 import re
+import secrets
 import stat
 import struct
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -27,7 +29,9 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
 from cw_snapshot.snapshot.kernel.procfs import PROC, Descriptor, ProcessGoneError
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root, as_its_user, of_process
 from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, hold, look
 
 _LIBC = ctypes.CDLL(None)
 _WATCH = re.compile(
@@ -36,6 +40,7 @@ _WATCH = re.compile(
     re.MULTILINE,
 )
 _MINOR_BITS = 20
+_STAND_IN = "/dev/shm/.cw-watched-"
 _IRMAP_CACHE_MAGIC = 0x57004059
 """criu/include/magic.h."""
 _SEARCHED = 100_000
@@ -79,7 +84,7 @@ class _View:
 
     def __init__(self, pid: int) -> None:
         self._proc = PROC / str(pid)
-        self._root = f"{self._proc}/root"
+        self._root = of_process(pid)
         self._mounts = procfs.mount_points(pid)
 
     def mounts_of(self, watch: Watch) -> list[str]:
@@ -88,8 +93,8 @@ class _View:
     def path_by_handle(self, watch: Watch) -> str:
         """The path that criu will find by itself; empty if the handle can't be opened."""
         for point in self.mounts_of(watch) if watch.handle else ():
-            with suppress(OSError):
-                mount = os.open(self._root + point, os.O_RDONLY | os.O_DIRECTORY)
+            with suppress(OSError), hold(point, self._root) as top:
+                mount = os.open(top.path, os.O_RDONLY | os.O_DIRECTORY)
                 fd = _LIBC.open_by_handle_at(mount, watch.handle, os.O_PATH | os.O_CLOEXEC)
                 os.close(mount)
                 if fd >= 0:
@@ -119,16 +124,19 @@ class _View:
         """Breadth first. Other file systems are not touched: one of them may hang."""
         ours = {point for device in devices for point in self._mounts.get(device, [])}
         foreign = {point for points in self._mounts.values() for point in points} - ours
-        queue = deque([top])
+        queue = deque([(str(Path(top).parent), [Path(top).name])])
         while queue:
-            path = queue.popleft()
-            if path in foreign or not path.isprintable():  # criu's images hold UTF-8 only
-                continue
-            with suppress(OSError):
-                seen = os.lstat(self._root + path)
-                yield path, seen
-                if stat.S_ISDIR(seen.st_mode) and seen.st_dev in devices:
-                    queue.extend(f"{path.rstrip('/')}/{name}" for name in os.listdir(self._root + path))
+            parent, names = queue.popleft()
+            with suppress(OSError), hold(parent, self._root) as folder:
+                for name in names or os.listdir(folder.path):
+                    path = f"{parent.rstrip('/')}/{name}"
+                    if path in foreign or not path.isprintable():  # criu's images hold UTF-8 only
+                        continue
+                    with suppress(OSError):
+                        seen = os.lstat(name or ".", dir_fd=folder.fd)
+                        yield path, seen
+                        if stat.S_ISDIR(seen.st_mode) and seen.st_dev in devices:
+                            queue.append((path, []))
 
 
 def findings(one: ProcessFacts) -> Iterator[Finding]:
@@ -179,7 +187,7 @@ def prepare(folder: Path, members: Iterable[Member]) -> None:
         images.create_service(folder / "irmap-cache", _IRMAP_CACHE_MAGIC, entries)
 
 
-def replace_gone(folder: Path) -> list[str]:
+def replace_gone(folder: Path, root: Root = ROOT) -> list[str]:
     """Before a restore: point each watch whose file is gone at a stand-in, or criu would fail.
 
     The stand-ins are deleted with `folder` when the job runs. So the kernel sends the job the events it would
@@ -188,12 +196,17 @@ def replace_gone(folder: Path) -> list[str]:
     :returns: notes for the user.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    gone = [watch for entry in entries for watch in entry.ify.wd if not _exists(watch)]
+    gone = [watch for entry in entries for watch in entry.ify.wd if not _exists(watch, root)]
     # One without a path had been deleted before the take. If the job holds it open, criu prefers its copy.
     paths = sorted({os.fsdecode(watch.f_handle.path) for watch in gone} - {""})
     for number, watch in enumerate(gone):
-        stand_in = folder / f"watched-{number}"
-        stand_in.touch(0o600)
+        if isinstance(root, ContainerRoot):  # criu does not see `folder` there
+            stand_in = Path(_STAND_IN + secrets.token_hex(8))
+            with hold(stand_in.parent, root) as parent:
+                as_its_user(root, partial(os.mknod, stand_in.name, dir_fd=parent.fd))
+        else:
+            stand_in = folder / f"watched-{number}"
+            stand_in.touch(0o600)
         watch.f_handle.path = str(stand_in)
     if gone:
         images.store(folder / "files.img", entries)
@@ -203,8 +216,21 @@ def replace_gone(folder: Path) -> list[str]:
     return [f"the job watched {paths[0]}{more}, now gone: inotify reports that to it as a deletion"]
 
 
-def _exists(entry: Any) -> bool:
+def stand_ins(folder: Path, root: Root) -> list[Path]:
+    """The stand-ins that :func:`replace_gone` made in a container. Delete them when the job runs."""
+    if not isinstance(root, ContainerRoot):
+        return []
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    paths = (os.fsdecode(watch.f_handle.path) for entry in entries for watch in entry.ify.wd)
+    return [Path(path) for path in paths if path.startswith(_STAND_IN)]
+
+
+def _exists(entry: Any, root: Root) -> bool:
     handle = entry.f_handle
+    if isinstance(root, ContainerRoot):  # a bare handle can name a file outside of it
+        with suppress(OSError):
+            return bool(handle.path and look(os.fsdecode(handle.path), root))
+        return False
     if handle.path:
         return os.access(handle.path, os.F_OK)
     data = struct.pack(f"={len(handle.handle)}Q", *handle.handle)[: handle.bytes]

@@ -4,6 +4,8 @@ The paths in a snapshot contain no symbolic links: the kernel wrote them. A link
 the administrator's (/scratch -> /mnt/scratch on another node) or a user's, who could point it at any file of
 root's. Paths are walked one name at a time, and only the first kind is followed. openat2's
 RESOLVE_NO_SYMLINKS can't tell the two apart.
+
+In a container no link is the administrator's: uid 0 there is a user, too.
 """
 
 from __future__ import annotations
@@ -11,10 +13,12 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
 
 ROOT = Path("/")
 _HOLD = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -27,8 +31,7 @@ _MOST_LINKS = 40
 class ForeignLinkError(OSError):
     """A path leads through a symbolic link that a user made or could replace."""
 
-    def __init__(self, link: str, uid: int) -> None:
-        whose = f"of uid {uid}" if uid else "in a folder that others can write"
+    def __init__(self, link: str, whose: str) -> None:
         super().__init__(errno.ELOOP, f"{link} is a symbolic link {whose}, which root does not follow")
 
 
@@ -53,7 +56,7 @@ class Held:
 
 
 @contextmanager
-def hold(path: str | Path, root: Path = ROOT, *, make: int | None = None) -> Iterator[Held]:
+def hold(path: str | Path, root: Root = ROOT, *, make: int | None = None) -> Iterator[Held]:
     """Hold what an absolute path names.
 
     :param root: our path to the job's file system root.
@@ -62,21 +65,69 @@ def hold(path: str | Path, root: Path = ROOT, *, make: int | None = None) -> Ite
     """
     fds = [os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)]
     try:
-        _walk(fds, os.fspath(path), make)
+        _walk(fds, os.fspath(path), make, _refuse if isinstance(root, ContainerRoot) else _refuse_foreign)
         yield Held(fds[-1], os.fstat(fds[-1]), fds[:-1])
     finally:
         for fd in fds:
             os.close(fd)
 
 
-def look(path: str | Path, root: Path = ROOT) -> os.stat_result:
+def look(path: str | Path, root: Root = ROOT) -> os.stat_result:
     """`stat` by the rules of :func:`hold`."""
     with hold(path, root) as held:
         return held.stat
 
 
-def _walk(fds: list[int], path: str, make: int | None) -> None:
-    """Extend `fds`, which holds the root, by a descriptor for each name on the way."""
+def look_at_name(path: str | Path, root: Root = ROOT) -> os.stat_result:
+    """`lstat` by the rules of :func:`hold`."""
+    with hold(Path(path).parent, root) as folder:
+        return os.lstat(Path(path).name or ".", dir_fd=folder.fd)
+
+
+def exists(path: str | Path, root: Root = ROOT) -> bool:
+    """Whether :func:`look_at_name` finds something."""
+    try:
+        look_at_name(path, root)
+    except OSError:
+        return False
+    return True
+
+
+def resolve(path: str | Path, root: Root) -> str:
+    """An existing path without its links, whoever made them. They are read as text, within `root`.
+
+    :raises ForeignLinkError: one is in /proc, where the kernel does not go by the text (symlink(7)).
+    """
+
+    def refuse_magic(link: str, _seen: os.stat_result, _folder: int) -> None:
+        if link.startswith("/proc/"):
+            raise ForeignLinkError(link, "of the kernel")
+
+    fds = [os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)]
+    try:
+        return _walk(fds, os.fspath(path), None, refuse_magic)
+    finally:
+        for fd in fds:
+            os.close(fd)
+
+
+def _refuse(link: str, _seen: os.stat_result, _folder: int) -> None:
+    raise ForeignLinkError(link, "in a container")
+
+
+def _refuse_foreign(link: str, seen: os.stat_result, folder: int) -> None:
+    if not _is_ours(seen, os.fstat(folder)):
+        uid = seen.st_uid
+        raise ForeignLinkError(link, f"of uid {uid}" if uid else "in a folder that others can write")
+
+
+def _walk(
+    fds: list[int], path: str, make: int | None, check: Callable[[str, os.stat_result, int], None]
+) -> str:
+    """Extend `fds`, which holds the root, by a descriptor for each name on the way; return where it ends.
+
+    :param check: called with each link and its folder before the link is followed.
+    """
     names, walked, links = path.split("/")[::-1], list[str](), 0
 
     def up(levels: int) -> None:
@@ -97,13 +148,13 @@ def _walk(fds: list[int], path: str, make: int | None) -> None:
         seen = os.fstat(fds[-1])
         if not stat.S_ISLNK(seen.st_mode):
             continue
-        if not _is_ours(seen, os.fstat(fds[-2])):
-            raise ForeignLinkError("/" + "/".join(walked), seen.st_uid)
+        check("/" + "/".join(walked), seen, fds[-2])
         if (links := links + 1) > _MOST_LINKS:
             raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
         target = os.readlink("", dir_fd=fds[-1])
         up(len(walked) if target.startswith("/") else 1)
         names += target.split("/")[::-1]
+    return "/" + "/".join(walked)
 
 
 def _open(name: str, folder: int, make: int | None) -> int:

@@ -19,7 +19,7 @@ from cw_snapshot.snapshot import describe, platform_facts
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files import evidence as file_evidence
 from cw_snapshot.snapshot.files import place_evidence, place_restore
-from cw_snapshot.snapshot.files.carried import tmpfs_devices
+from cw_snapshot.snapshot.files.carried import tmpfs_below
 from cw_snapshot.snapshot.files.kinds import Kind, kind_of
 from cw_snapshot.snapshot.files.place_evidence import Need, Place
 from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, is_volatile, leading
@@ -27,8 +27,12 @@ from cw_snapshot.snapshot.files.rules import Act, FileNow, FilePolicy, decide
 from cw_snapshot.snapshot.files.survey import observe, outputs_of
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.roots import Root
 from cw_snapshot.snapshot.kernel.tree import Tree, root_folder
-from cw_snapshot.snapshot.kernel.trusted_paths import ForeignLinkError, look
+from cw_snapshot.snapshot.kernel.trusted_paths import (
+    ForeignLinkError,
+    look,
+)
 
 NOT_RESTORABLE = "not-restorable"
 """Code of the findings for which `take --stop` leaves the job alive."""
@@ -65,7 +69,7 @@ _WARNINGS = {
 def findings(
     files: Sequence[FileRecord],
     places: Sequence[Place],
-    root: Path,
+    root: Root,
     outputs: Collection[str],
     *,
     goes_on: bool,
@@ -97,7 +101,7 @@ def findings(
 
 
 def _about_file(
-    record: FileRecord, root: Path, paths: Collection[str], outputs: Collection[str], goes_on: bool
+    record: FileRecord, root: Root, paths: Collection[str], outputs: Collection[str], goes_on: bool
 ) -> Iterator[tuple[str, str]]:
     """Codes and evidence."""
     now = observe(replace(record, digest=""), root)  # it was digested a moment ago
@@ -139,7 +143,7 @@ def foreseen(tree: Tree, *, goes_on: bool) -> list[Finding]:
             folder = procfs.PROC / str(member.pid) / "cwd"
             if folder.stat().st_nlink:
                 places.append(Place(os.readlink(folder), Need.FOLDER))
-    files = _as_carried(files, file_evidence.carried_at_stop(files, tmpfs_devices(os.getpid())))
+    files = _as_carried(files, file_evidence.carried_at_stop(files, tmpfs_below(root)))
     files = _as_carried(files, file_evidence.carried_later(files))
     places = [*place_evidence.temporary(facts.tmpdir, root, facts.began, facts.uid), *places]
     places = place_evidence.read(places, root, facts.began, files)

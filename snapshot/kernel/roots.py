@@ -1,0 +1,115 @@
+"""The root folder of a container, as file code outside the container reaches it.
+
+No thread enters the container: we keep importing modules and reading the store. Its root is held by a
+descriptor, and :mod:`.trusted_paths` walks from there. Never join a path to it: the kernel would resolve the
+container's absolute links in our root.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import struct
+import weakref
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TypeVar
+
+from cw_snapshot.snapshot.kernel import architecture, procfs
+
+_T = TypeVar("_T")
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_OPENAT2 = 437
+_SETGROUPS = 159 if architecture.ARM else 116
+"""glibc's wrapper would change all threads (nptl(7))."""
+_CONFINED = 0x01 | 0x04 | 0x08
+"""RESOLVE_NO_XDEV, RESOLVE_NO_SYMLINKS and RESOLVE_BENEATH (openat2(2))."""
+
+
+class ContainerRoot:
+    """The root folder of a container's process, held open as long as this object lives.
+
+    :param upper: our path to the upper folder of its overlay, if it has one.
+    :raises ProcessGoneError: the process has exited.
+    """
+
+    def __init__(self, pid: int, upper: Path | None = None) -> None:
+        self.pid = pid
+        self.upper = upper
+        try:
+            self._fd = os.open(procfs.PROC / str(pid) / "root", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+            weakref.finalize(self, os.close, self._fd)
+            self.mountinfo = (procfs.PROC / str(pid) / "mountinfo").read_bytes()
+        except (FileNotFoundError, ProcessLookupError) as error:
+            raise procfs.ProcessGoneError(pid=pid) from error
+        self.user: tuple[int, int, list[int]] | None = None
+        """The process's uid, gid and groups, if it is in another user namespace than we are."""
+        if procfs.namespace(pid, "user") != procfs.namespace(os.getpid(), "user"):
+            status = procfs.status(pid)
+            uids, gids, groups = ([*map(int, status[key].split())] for key in ("Uid", "Gid", "Groups"))
+            self.user = uids[0], gids[0], groups
+
+    def __fspath__(self) -> str:
+        return f"/proc/self/fd/{self._fd}"
+
+
+Root = Path | ContainerRoot
+"""A job's root folder."""
+
+
+def of_process(pid: int) -> Root:
+    """A process's root folder, with its mounts. Raises OSError or ProcessGoneError if it has exited."""
+    theirs = procfs.PROC / str(pid) / "root"
+    return theirs if theirs.samefile("/") else ContainerRoot(pid)
+
+
+def viewer(root: Root) -> int:
+    """The pid of a process that has the job's mounts and network."""
+    return root.pid if isinstance(root, ContainerRoot) else os.getpid()
+
+
+def open_beneath(folder: int, path: str, flags: int) -> int:
+    """Open a relative path without following a link (ELOOP) or leaving the folder or its mount (EXDEV)."""
+    how = struct.pack("=QQQ", flags | os.O_NOFOLLOW | os.O_CLOEXEC, 0, _CONFINED)
+    fd: int = _LIBC.syscall(_OPENAT2, folder, os.fsencode(path), how, ctypes.c_size_t(len(how)))
+    if fd < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), path)
+    return fd
+
+
+def as_its_user(root: Root, work: Callable[[], _T]) -> _T:
+    """Call `work`; for a sandbox in a user namespace, with the file permissions of its user.
+
+    That user can mount any folder of the host anywhere, and the sandbox's tmpfs refuse files of an unmapped
+    uid such as ours (EOVERFLOW). It takes a thread: a new fsuid clears the parent-death signal (prctl(2)).
+    """
+    if not isinstance(root, ContainerRoot) or root.user is None:
+        return work()
+    uid, gid, groups = root.user
+
+    def demoted() -> _T:
+        failed = _LIBC.syscall(_SETGROUPS, len(groups), (ctypes.c_uint * len(groups))(*groups))
+        _set_ids(uid, gid)
+        if failed or _set_ids(uid, gid) != (uid, gid):  # setfsuid(2) reports no errors
+            raise PermissionError(f"acting as uid {uid} needs CAP_SETUID and CAP_SETGID")
+        return work()
+
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(demoted).result()
+
+
+@contextmanager
+def as_ourselves() -> Iterator[None]:
+    """Within :func:`as_its_user`, have our own permissions for a while."""
+    before = _set_ids(os.geteuid(), os.getegid())
+    try:
+        yield
+    finally:
+        _set_ids(*before)
+
+
+def _set_ids(uid: int, gid: int) -> tuple[int, int]:
+    """Set this thread's ids for file access, and return the former ones."""
+    return _LIBC.setfsuid(uid) & 0xFFFFFFFF, _LIBC.setfsgid(gid) & 0xFFFFFFFF

@@ -1,0 +1,102 @@
+"""The files and folders of one tree, through the phases of its restore."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot import mended_images
+from cw_snapshot.snapshot.files import ghosts, place_evidence, place_restore, watches
+from cw_snapshot.snapshot.files.opened import OpenedFiles
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.restore import ImageEdit, PourFile, apply, edit_images
+from cw_snapshot.snapshot.files.rules import Decision, FilePolicy
+from cw_snapshot.snapshot.files.survey import decide_all, outputs_of, refuse_if_needed
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.kernel.roots import Root, as_its_user, as_ourselves
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
+
+
+class RestoredFiles:
+    """Call the methods in the order they are defined.
+
+    :param root: the root folder that the job will have.
+    """
+
+    def __init__(self, metadata: Mapping[str, Any], root: Root = ROOT) -> None:
+        self._root = root
+        self._metadata = metadata
+        self._redirect_to: Path | None = None
+        self._ghosts: list[Path] = []
+        self._stand_ins: list[Path] = []
+        self.records = [FileRecord.from_json(record) for record in metadata["files"]]
+        self.places = place_evidence.of_metadata(metadata)
+        self.decisions: list[Decision] = []
+        self.place_decisions: list[Decision] = []
+        self.findings: list[Finding] = []
+        """Warnings from :meth:`plan`."""
+
+    def plan(self, policy: FilePolicy, redirect_to: Path | None, own_log: str) -> list[Decision]:
+        """Decide about every file and place, or raise `FilesDifferError`. Nothing is changed."""
+        self._redirect_to = redirect_to
+        self.decisions = decide_all(
+            self.records,
+            policy,
+            redirect_to=redirect_to,
+            own_log=own_log if self._root == ROOT else "",
+            outputs=outputs_of(self._metadata["stdio"]),
+            root=self._root,
+        )
+        self.place_decisions = place_restore.decide_all(self.places, self._root)
+        decisions = [*self.decisions, *self.place_decisions]
+        refuse_if_needed(decisions)
+        return decisions
+
+    @property
+    def made(self) -> list[FileRecord]:
+        """The job's files that the plan creates."""
+        return [d.record for d in self.decisions if d.creates and not d.record.our_launcher]
+
+    def prepare(
+        self, images: Path, pour: PourFile, *, tag: str, tree: int, own: Path, notes: list[str]
+    ) -> None:
+        """Carry out the plan and adapt the images to it; see :func:`.files.restore.apply`.
+
+        :param tree: its number in the job.
+        """
+        root = self._root
+
+        def from_store(record: FileRecord, target: int) -> None:
+            with as_ourselves():
+                pour(record, target)
+
+        def change() -> dict[int, ImageEdit]:
+            place_restore.make(self.places, self.place_decisions, notes, root)
+            to = self._redirect_to
+            return apply(
+                self.decisions, pour=from_store, redirect_to=to, tag=tag, notes=notes, own=own, root=root
+            )
+
+        ghosts.set_apart(images, tree)
+        self._ghosts = ghosts.names(images, root)
+        ghosts.remove(self._ghosts, root)  # left by a killed restore
+        edit_images(images, as_its_user(root, change))
+        notes += mended_images.before_restore(images, root)
+        self._stand_ins = watches.stand_ins(images, root)
+        place_restore.forget_modes(images)
+
+    def opened(self, images: Path) -> OpenedFiles:
+        """Check the names just before criu opens them."""
+        return OpenedFiles(images, self.records, self._root)
+
+    def abort(self) -> None:
+        """Clean up after a failure, when criu is gone."""
+        ghosts.remove(self._ghosts, self._root)
+
+    def end(self, *, went: bool) -> None:
+        """Remove what only criu needed.
+
+        :param went: the job runs.
+        """
+        ghosts.remove(self._stand_ins, self._root)
