@@ -62,7 +62,9 @@ def agent_command(
         recover_dead_operations()
     try:
         if standby_dir:
-            pass  # STANDBY: offer(standby_dir, context.settings, node)
+            from cw_snapshot.coordinator.standby.service import offer
+
+            offer(standby_dir, context.settings, node)
         click.echo("ready")
         ended.wait()
     finally:

@@ -135,6 +135,9 @@ def _print_report(report: RestoreReport) -> None:
     metavar="NODE",
     help="Assume that the job is not running on this unreachable node; may be repeated.",
 )
+@click.option(
+    "--into", metavar="CONTAINER|PID", help="Restore into this running container, or NAMESPACE/POD."
+)
 @click.argument("snapshot", metavar="SNAP")
 def restore_command(
     context: Context,
@@ -142,27 +145,34 @@ def restore_command(
     plan: bool,
     nodes: list[str] | None,
     assume_dead: tuple[str, ...],
+    into: str | None,
     snapshot: str,
 ) -> None:
     """Resume a job from SNAP at exactly the same step.
 
     SNAP is an id or a unique prefix of one, a name, or latest:JOB. The job keeps its id. Files opened for
     appending keep their later lines; every other file must be unchanged.
+
+    A container's snapshot needs --into: a new container of the same image that waits, as in `sleep infinity`.
     """
     with importing():
         from cw_snapshot.coordinator.lead.finding import site_on
         from cw_snapshot.coordinator.lead.requests import RestoreRequest
         from cw_snapshot.coordinator.lead.restore import restore
+        from cw_snapshot.coordinator.node.targets import named_target
         from cw_snapshot.storage.marks import bad_snapshots
 
     policy, folder = files or (FilePolicy.REFUSE, None)
     if nodes is None and assume_dead:
         raise UsageError(what="--assume-dead applies to the nodes of a cluster; give --nodes too")
+    if nodes is not None and into is not None:
+        raise UsageError(what="--into names a container of this node; leave out --nodes")
     store, repository = context.store(), context.repository()
     ref = repository.find(snapshot)
     if ref in bad_snapshots(repository, ref.job):
         note(f"warning: {ref.snapshot} is marked as damaged; `cw-snapshot verify` shows what is wrong")
-    request, site = RestoreRequest(ref, policy, folder, assume_dead), site_on(nodes, store, context.settings)
+    request = RestoreRequest(ref, policy, folder, assume_dead, [] if into is None else [named_target(into)])
+    site = site_on(nodes, store, context.settings)
     with Display() as display:
         report = restore(request, site, repository, display, plan_only=plan)
     if plan:

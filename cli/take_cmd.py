@@ -64,6 +64,10 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
     type=click.IntRange(min=1),
     help="Take the tree below this process, which cw-snapshot did not start.",
 )
+@click.option("--container", metavar="NAME", help="Take the job in this container: its name, id or cgroup.")
+@click.option(
+    "--pod", metavar="NAMESPACE/POD", help="Take the job in this pod; add /CONTAINER to choose one."
+)
 @notice_options("Wait for this signal, such as USR1, and only then take.")
 @click.option("--stop", "stop_job", is_flag=True, help="Kill the job once its snapshot is durable.")
 @click.option("--name", help="A name for the snapshot.")
@@ -85,6 +89,8 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
 def take_command(
     context: Context,
     pid: int | None,
+    container: str | None,
+    pod: str | None,
     on_signal: str | None,
     grace: str | None,
     stop_job: bool,
@@ -98,7 +104,8 @@ def take_command(
     """Take a snapshot of JOB while it runs.
 
     The job pauses for milliseconds; its memory is then read from a copy-on-write shadow while it runs, and
-    stored in the repository. With --pid, JOB names the tree (default: pid-PID).
+    stored in the repository. With --pid, --container or --pod, JOB names the tree (default: pid-PID, the
+    container's name, or NAMESPACE.POD).
 
     With --on-signal the command waits until its node is about to be taken away. It reports in advance whether
     a snapshot fits the grace period.
@@ -106,23 +113,32 @@ def take_command(
     \b
     cw-snapshot take llama
     cw-snapshot take --pid 4711
+    cw-snapshot take --container trainer
     cw-snapshot take llama --on-signal USR1 --grace 60s --stop
     """
     with importing():
         from cw_snapshot.coordinator.lead.finding import site_of
         from cw_snapshot.coordinator.lead.requests import TakeRequest
         from cw_snapshot.coordinator.lead.take import plan_take, take
+        from cw_snapshot.coordinator.node.targets import job_in
+        from cw_snapshot.snapshot.runtimes.finding import by_name, by_pod
 
     notice = notice_of(on_signal, grace)
     if notice and plan:
         raise UsageError(what="--plan waits for nothing; leave out --on-signal")
+    if [pid, container, pod].count(None) < 2:
+        raise UsageError(what="give only one of --pid, --container and --pod")
     store = context.store()
-    if pid is not None:
+    if container is not None or pod is not None:
+        job, pid = job_in(
+            by_pod(pod or "") if container is None else by_name(container), job, context.settings.state_dir
+        )
+    elif pid is not None:
         for view in readable(store.names(), store.find, note):
             if view.state is JobState.RUNNING and view.record.init == pid:  # which `ps` shows
                 raise UsageError(what=f"process {pid} belongs to job {view.record.id}; take that by its name")
     elif not job:
-        raise UsageError(what="name a job, or a process with --pid")
+        raise UsageError(what="name a job, or a process with --pid, --container or --pod")
     request = TakeRequest(
         job or f"pid-{pid}", pid or 0, stop=stop_job, name=name, force=force, collapse=collapse, gpu=gpu
     )

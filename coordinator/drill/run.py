@@ -28,6 +28,7 @@ from cw_snapshot.coordinator.drill.host_store import OutsideBackend, leave_netwo
 from cw_snapshot.coordinator.drill.isolation import Cover, isolate_files, own_addresses
 from cw_snapshot.coordinator.drill.lab import local_copy, restore_anyhow, restore_on_lab
 from cw_snapshot.coordinator.drill.watch import DrillReport, watch
+from cw_snapshot.coordinator.lead.containers import check_targets
 from cw_snapshot.coordinator.lead.site import Progress
 from cw_snapshot.coordinator.lead.this_machine import ThisMachine, is_of_cluster
 from cw_snapshot.coordinator.manifests import open_tree
@@ -108,6 +109,7 @@ def drill(
     repository = Repository(backend, opened.config, opened.opened_by)
     ref = repository.find(token)
     commit = repository.read_commit(ref)
+    check_targets(commit)
     refuse_to_crowd(commit)
     die_first([os.getpid()])
     _forget_old(settings.state_dir / "drills")

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
+from cw_snapshot.coordinator.lead.containers import check_targets
 from cw_snapshot.coordinator.lead.placement import member_names
 from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.errors import CwError, ExitCode
@@ -77,6 +78,7 @@ def export_snapshot(
     :param nodes: only these.
     :raises ExportExistsError, ExportTooLargeError, NodeNotInSnapshotError: before anything is written.
     """
+    check_targets(commit)  # its script would restore it on the host
     names = member_names([node.node for node in commit.nodes])
     if unknown := sorted(set(nodes) - set(names)):
         raise NodeNotInSnapshotError(snapshot=commit.snapshot, node=unknown[0], evidence=names)

@@ -17,8 +17,9 @@ from cw_snapshot.coordinator.lead.cluster import AgentClient, Cluster, NoCluster
 from cw_snapshot.coordinator.lead.cluster_findings import without_inner_connections
 from cw_snapshot.coordinator.lead.cluster_jobs import StillRuns, refuse_if_running
 from cw_snapshot.coordinator.lead.conduct import Conducted
+from cw_snapshot.coordinator.lead.containers import old_tree, place_into, record_in
 from cw_snapshot.coordinator.lead.move_verdict import located
-from cw_snapshot.coordinator.lead.placement import OldTree, PlacementError, choose_nodes, member_names, place
+from cw_snapshot.coordinator.lead.placement import PlacementError, choose_nodes, member_names
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.lead.site import Landing, Site
@@ -227,7 +228,7 @@ class AgentSite(Site):
         where = self._may_run_on(commit, known)
         if self.op is None:
             refuse_if_running(job, where, cluster, request.assume_dead)
-            yield self._place(commit, repository)
+            yield self._place(request, commit, repository)
             return
         name, needed = self.op.id, [node for node in where if node not in request.assume_dead]
         try:
@@ -242,8 +243,10 @@ class AgentSite(Site):
                     refuse_if_running(job, [], awake.result(), operation=name)
 
                 incarnation = max(commit.incarnation, known.incarnation if known else 0) + 1
-                landing = replace(self._place(commit, repository), incarnation=incarnation, confirm=confirm)
-                with self._recorded(commit, landing, known):
+                landing = replace(
+                    self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
+                )
+                with self._recorded(request, commit, landing, known):
                     yield landing
         except InterruptedBySignalError as error:
             raise failures.RestoreAbortedError(cause=error.message, fix="restore again.") from error
@@ -259,21 +262,23 @@ class AgentSite(Site):
             nodes += [node for node in taken if node in self.cluster.nodes]
         return nodes
 
-    def _place(self, commit: Commit, repository: Repository) -> Landing:
-        nodes = choose_nodes(len(commit.nodes), self.nodes)
+    def _place(self, request: RestoreRequest, commit: Commit, repository: Repository) -> Landing:
+        nodes = self.nodes if request.into else choose_nodes(len(commit.nodes), self.nodes)
         self.connect(commit.job, nodes)
         times = commit.summary.get("take", {}).get("node_times", {})
         if any("down" in one for one in times.values()) and not self.knows_nccl(commit.job):
             raise PlacementError(nodes=", ".join(self.nodes), evidence=["an agent is too old for NCCL jobs"])
         known = commit.summary.get("interfaces", {})
         taken = [(m.node, open_tree(repository, m.ref).metadata) for m in commit.nodes]
-        old = [OldTree(node, known.get(node, {}), tree["sockets"]) for node, tree in taken]
+        old = [old_tree(node, known.get(node, {}), tree) for node, tree in taken]
         job = commit.summary.get("cluster_job") or {}
-        placement = place(old, nodes, self.interfaces, job.get("former_addresses", {})).after_moves(job)
-        return Landing(nodes, 0, placement, any("gpu" in tree for _, tree in taken))
+        placement = place_into(old, nodes, self.interfaces, job.get("former_addresses", {}), request.into)
+        return Landing(nodes, 0, placement.after_moves(job), any("gpu" in tree for _, tree in taken))
 
     @contextmanager
-    def _recorded(self, commit: Commit, landing: Landing, known: ClusterJob | None) -> Iterator[None]:
+    def _recorded(
+        self, request: RestoreRequest, commit: Commit, landing: Landing, known: ClusterJob | None
+    ) -> Iterator[None]:
         """Record the incarnation first: should we die, the next restore asks these nodes too."""
         assert landing.placement is not None
         before = commit.summary.get("cluster_job") or commit.summary.get("job") or {}
@@ -289,7 +294,10 @@ class AgentSite(Site):
             former_addresses=landing.placement.former,
             redirects=landing.placement.redirects,
             ends=allocation_end(os.environ),
+            owner=before.get("owner", ""),
         )
+        if request.into:
+            record = ClusterJob(**record_in(request.into[0], asdict(record), landing.placement))
         self.store.cluster.save(record)
         try:
             yield

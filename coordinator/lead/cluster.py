@@ -172,6 +172,12 @@ class AgentClient:
         facts: wire.SettleFacts = self._call("Settle", request, _SETTLE)
         return facts
 
+    def answer(self, standby: str, word: Mapping[str, Any]) -> None:
+        self._call("Answer", wire.StandbyAnswer(standby=standby, json=json.dumps(word)), CALL)
+
+    def notice(self, job: str) -> None:
+        self._call("Notice", wire.JobQuery(job=job, tree=0), CALL)
+
     def _call(self, name: str, request: Any, limit: timedelta) -> Any:
         """:raises NodeUnreachableError: there is no answer.
         :raises RemoteError: the call failed on the node."""

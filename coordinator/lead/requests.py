@@ -12,6 +12,7 @@ from cw_snapshot.snapshot.files.rules import FilePolicy
 from cw_snapshot.storage.commit import SnapshotRef
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.standbys import Target
     from cw_snapshot.snapshot.memory.journal import Fault
 
 
@@ -47,3 +48,5 @@ class RestoreRequest:
     files: FilePolicy = FilePolicy.REFUSE
     redirect_to: Path | None = None
     assume_dead: Sequence[str] = ()
+    into: Sequence[Target] = ()
+    """The new container of each tree."""

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from cw_snapshot.coordinator.lead.conduct import Conducted, Conductor
+from cw_snapshot.coordinator.lead.containers import check_targets, record_in
 from cw_snapshot.coordinator.lead.placement import member_names
 from cw_snapshot.coordinator.lead.reports import RestoreReport
 from cw_snapshot.coordinator.lead.requests import RestoreRequest
@@ -50,7 +51,9 @@ def restore(
         raise UsageError(what="--files redirect needs a folder")
     site.store.refuse_if_running(request.snapshot.job)
     commit = repository.read_commit(request.snapshot)
-    site.accept(commit)
+    check_targets(commit, request.into)
+    if not request.into:
+        site.accept(commit)
     _refuse_if_original_runs(commit)
     options = {
         "files": request.files.value,
@@ -89,6 +92,8 @@ def _orders(
 ) -> list[RestoreOrder]:
     records = commit.summary.get("records") or [commit.summary.get("job")] * len(commit.nodes)
     new = landing.placement
+    if request.into:
+        records = [record_in(t, record or {}, new) for t, record in zip(request.into, records, strict=True)]
     return [
         RestoreOrder(
             commit.job,
@@ -102,6 +107,7 @@ def _orders(
             trust,
             plan_only,
             Readdressing(new.trees[tree].own, new.peers, new.endpoints, new.leads) if new else None,
+            request.into[tree].placeholder if request.into else None,
         )
         for tree, node in enumerate(commit.nodes)
     ]

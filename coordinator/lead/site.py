@@ -55,7 +55,7 @@ class Landing:
     """The node of each tree."""
     incarnation: int
     placement: Placement | None = None
-    """None outside a cluster."""
+    """None if the job keeps its addresses."""
     gpu: bool = False
     """Members may have to wait for each other's GPUs."""
     confirm: Callable[[], None] = lambda: None

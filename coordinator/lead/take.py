@@ -123,6 +123,8 @@ def _commit(
 ) -> Commit:
     incarnation, summary = site.summary(report)
     stored = list(report.node_facts.values())
+    if "container" in stored[0]:
+        summary = {**summary, "owner": stored[0]["owner"], "containers": [s["container"] for s in stored]}
     return commit_in_time(
         repository,
         index=index,

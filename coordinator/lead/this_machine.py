@@ -9,11 +9,13 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.lead.conduct import Conducted
+from cw_snapshot.coordinator.lead.containers import old_tree, place_into
 from cw_snapshot.coordinator.lead.direct_link import DirectLink
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.lead.site import Landing, Site
 from cw_snapshot.coordinator.limits import refuse_low_limits
+from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.coordinator.node.roles import work_for
 from cw_snapshot.coordinator.node.work import Workplace
 from cw_snapshot.coordinator.protocol.barrier import Phase
@@ -145,9 +147,14 @@ class ThisMachine(Site):
 
     @contextmanager
     def landing(self, request: RestoreRequest, commit: Commit, repository: Repository) -> Iterator[Landing]:
-        yield Landing(
-            self.nodes, self.store.free_incarnation(commit.job, commit.incarnation + 1) if self.op else 0
-        )
+        incarnation = self.store.free_incarnation(commit.job, commit.incarnation + 1) if self.op else 0
+        placement = None
+        if request.into and request.into[0].interfaces:
+            (node,) = commit.nodes
+            old = old_tree(node.node, {}, open_tree(repository, node.ref).metadata)
+            former = (commit.summary.get("job") or {}).get("former_addresses", {})
+            placement = place_into([old], self.nodes, {}, former, request.into)
+        yield Landing(self.nodes, incarnation, placement)
 
     def raise_restore_failure(self, job: str, done: Conducted, landing: Landing) -> None:
         if error := self._link.error or done.raised:

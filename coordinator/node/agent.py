@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import asdict
 from datetime import timedelta
 from importlib.metadata import version
 from pathlib import Path
@@ -40,6 +41,7 @@ from cw_snapshot.coordinator.records.jobs import (
     tree_store,
     tree_stores,
 )
+from cw_snapshot.coordinator.records.standbys import Standbys, pid_of
 from cw_snapshot.coordinator.records.stopping import stop
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
@@ -110,6 +112,7 @@ class Agent:
         self.workers = Workers([sys.executable, *_WORKER], node, environment)
         self._under_way: list[wire.Begin] = []
         """The Begin messages of running operations."""
+        self._standbys = Standbys(settings.state_dir)
         self.moves = MoveWatch(settings.state_dir)
 
     def describe(self, request: wire.DescribeRequest) -> wire.NodeFacts:
@@ -126,6 +129,7 @@ class Agent:
             running_trees=self._running_trees(request.job),
             restores=self._restores(request.job),
             running_jobs=self._running_jobs(),
+            standbys=[json.dumps(asdict(one)) for one in self._standbys.waiting(request.job)],
         )
 
     def start(self, request: wire.StartRequest) -> wire.JobFacts:
@@ -174,6 +178,16 @@ class Agent:
     def settle(self, request: wire.SettleRequest) -> wire.SettleFacts:
         verdict = self.moves.settle(request.operation, Verdict(request.verdict) if request.verdict else None)
         return wire.SettleFacts(verdict=verdict, parked=self.moves.parked(request.operation))
+
+    def answer(self, request: wire.StandbyAnswer) -> wire.Nothing:
+        self._standbys.answer(request.standby, json.loads(request.json))
+        return wire.Nothing()
+
+    def notice(self, request: wire.JobQuery) -> wire.Nothing:
+        standby = self._store(request.tree).find(request.job).record.standby
+        if standby and (pid := pid_of(standby)):
+            os.kill(pid, signal.SIGPWR)  # standby_c/standby.c
+        return wire.Nothing()
 
     def forget_old_addresses(self) -> None:
         """Delete the tables of restored jobs that have ended here: they redirect the whole node's traffic."""

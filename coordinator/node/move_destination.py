@@ -106,7 +106,7 @@ class DestinationWork(MoveWork):
             key: old[key] for key in ("root", "command", "folder", "log", "user", "labels", "restored_from")
         }
         record = new_record(order.job, old["incarnation"], launched, status=self._own / "status.json", **kept)
-        self._saved = replace(record, started=old["started"])
+        self._saved = replace(record, started=old["started"], owner=old.get("owner", ""))
         self._place.store.save(self._saved)
         self._routes = Routes(order.job, order.tree, launched.init)
         self._routes.prepare()

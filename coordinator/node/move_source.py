@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.protocol.deadlines import JobSize
 from cw_snapshot.coordinator.protocol.links import Facts
 from cw_snapshot.coordinator.protocol.orders import MoveOrder
 from cw_snapshot.coordinator.protocol.page_link import PageSender
+from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.cost import job_facts
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import tree as trees
@@ -22,12 +23,23 @@ _WATCHED = timedelta(seconds=2)
 """How long a plan watches the memory change."""
 
 
+class ContainerStaysError(CwError):
+    """Job {job} runs in containers, which can't be moved live.
+
+    Fix: `cw-snapshot take {job} --stop`, and start its containers on the other nodes.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
 class SourceWork(MoveWork):
     """:raises CwError: the job does not run here."""
 
     def __init__(self, order: MoveOrder, place: Workplace) -> None:
         super().__init__(order, place)
         self._record = place.store.running(order.job)
+        if self._record.standby:
+            raise ContainerStaysError(job=order.job)
         tree = trees.find(self._record.root_pid)
         self._job = job_facts.read(tree)
         size = JobSize(self._job.processes, self._job.private_bytes)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.records.jobs import (
     discard_incarnation,
     new_record,
 )
+from cw_snapshot.coordinator.records.standbys import container_log, process_key
 from cw_snapshot.coordinator.state import make_private
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import find_criu
@@ -38,6 +39,7 @@ from cw_snapshot.snapshot.memory.family_staging import is_worth_staging
 from cw_snapshot.snapshot.network import old_addresses
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.network.nccl_control import NcclFailedError, NcclRanks, described
+from cw_snapshot.snapshot.network.spaces import network_of
 from cw_snapshot.snapshot.privileges import uids_of
 from cw_snapshot.snapshot.restore import NodeRestore
 from cw_snapshot.storage.head_start import HeadStart
@@ -113,6 +115,7 @@ class RestoreWork(Work):
             recover_dead_operations()
             _, own = self._store.next_incarnation(order.job, order.incarnation)
             log, status = Path(self._record.get("log") or own / "output.log"), own / "status.json"
+            log = container_log(own) if order.into else log
             self._own = own
         self._log = log
         node = restorer(reader.metadata)(
@@ -124,7 +127,8 @@ class RestoreWork(Work):
             status=status,
             log_level=self._settings.criu_log_level,
             guard_log=self._place.guard_log,
-            until=step_daemon(),
+            until=None if order.into else step_daemon(),
+            into=order.into,
             user=self._record.get("user"),
             trust=order.trust,
             number=order.tree,
@@ -199,11 +203,15 @@ class RestoreWork(Work):
         node, _ = self._restoring
         if self._order.addresses is not None:
             self._translated = True
-            old_addresses.install(self._table, self._order.addresses.former)
+            with self._network():
+                old_addresses.install(self._table, self._order.addresses.former)
         # Record first: from now on, every query for the job must find this tree.
         self._save_record()
         log_begin = self._log.stat().st_size if self._log.is_file() else 0
         return {"pid": node.go(), "log_begin": log_begin}
+
+    def _network(self) -> AbstractContextManager[None]:
+        return network_of(self._order.into.pid) if self._order.into else nullcontext()
 
     def _save_record(self) -> None:
         node, reader = self._restoring
@@ -223,8 +231,16 @@ class RestoreWork(Work):
             user=self._record.get("user", ""),
             labels=self._record.get("labels"),
             restored_from=self._order.snapshot,
+            owner=self._record.get("owner", ""),
         )
-        if self._order.addresses is None:  # in a cluster, the lead's record names the allocation
+        if into := self._order.into:
+            record = replace(
+                record,
+                standby=process_key(into.pid, into.starttime) if into.tether >= 0 else "",
+                former_addresses=self._record["former_addresses"],
+                ends=self._record["ends"],
+            )
+        elif self._order.addresses is None:  # in a cluster, the lead's record names the allocation
             record = replace(
                 record, labels=labels_here(record.labels, os.environ), ends=allocation_end(os.environ)
             )
@@ -238,15 +254,16 @@ class RestoreWork(Work):
         node.release()
         if "gpu" in self._restoring[1].metadata:
             self._nccl_up(record)
-        # A whole job may end at once; a part of one must not.
-        if self._order.addresses is not None and self._store.find(record.id).state is not JobState.RUNNING:
+        # A whole job may end at once; a part of one must not. A container's exit status speaks for itself.
+        is_part = self._order.addresses is not None and self._order.into is None
+        if is_part and self._store.find(record.id).state is not JobState.RUNNING:
             raise RestoredTreeEndedError(evidence=[f"pid {record.init}", f"log {record.log}"])
         try:
             node.end()
         except OSError as error:  # no reason to kill a job that runs
             node.notes.append(f"work files are left, which `cw-snapshot doctor --fix` removes: {error}")
         self.stopped_since = None
-        if not (self._record.get("log") or node.uses_log):
+        if not (self._record.get("log") or node.uses_log or self._order.into):
             node.notes.append("the job's output goes where it went before, not to its log")
         return {"notes": node.notes, "log": record.log, "init": record.init}
 
@@ -279,7 +296,8 @@ class RestoreWork(Work):
                 error.evidence += [f"stays so: {note}" for note in self._node.notes]
             self._node.abort()
         if self._translated:
-            old_addresses.remove(self._table)
+            with suppress(procfs.ProcessGoneError), self._network():
+                old_addresses.remove(self._table)
         if self._saved is not None and self._before is not None:
             self._store.save(self._before)
         elif self._saved is not None:

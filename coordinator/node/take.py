@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import JobSize
 from cw_snapshot.coordinator.protocol.links import Facts
 from cw_snapshot.coordinator.protocol.orders import TakeOrder
+from cw_snapshot.coordinator.records.standbys import note_saved
 from cw_snapshot.coordinator.records.stopping import kill_root
 from cw_snapshot.coordinator.state import read_json
 from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
@@ -37,6 +38,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.preflight import restorability
 from cw_snapshot.snapshot.preflight.rules import PreflightRefusedError
+from cw_snapshot.snapshot.runtimes.finding import of_pid
 from cw_snapshot.snapshot.take import NodeTake
 from cw_snapshot.storage.writer import TreeWriter
 
@@ -150,8 +152,10 @@ class TakeWork(Work):
         if not self._order.stop:
             refuse_if_too_long(predicted, self._settings.max_pause, evidence)
         self._node = node
+        container = of_pid(self._root)
         place.stage("pause")
         return {
+            **({"container": container.to_json(), "owner": container.owner} if container else {}),
             "predicted": predicted.to_json(),
             "findings": [finding.to_json() for finding in self.report.findings],
             "processes": self.report.processes,
@@ -239,6 +243,7 @@ class TakeWork(Work):
         else:
             if self._order.stop:
                 if self._record is not None:
+                    note_saved(self._record)
                     kill_root(self._record)
                 node.kill()
                 self.report.stopped_job = True

@@ -43,6 +43,10 @@ VERDICT_TRY = 0.2 * _SECOND
 """A node that waits for the verdict of a move asks this often."""
 DISCARD = 120 * _SECOND
 """For a source's memory to be freed."""
+STANDBY = 10 * _SECOND
+"""For a cw-standby to send or accept a message."""
+STANDBY_LOOK = _SECOND / 20
+"""How often its attendant looks at the state directory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,3 +166,8 @@ def nccl_up(nccl_timeout: timedelta, gpu_bytes: int) -> timedelta:
 def nccl_resumed(up: timedelta) -> timedelta:
     """How long until ranks run or have given up. They may have to finish DOWN first."""
     return 2 * up + GO
+
+
+def next_gathering(waited: float) -> float:
+    """Seconds until all nodes are asked again for a job's containers, after `waited` seconds."""
+    return min(max(waited / 10, 0.2), 5.0)

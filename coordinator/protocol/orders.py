@@ -28,6 +28,7 @@ from cw_snapshot.storage.manifest import ManifestRef
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.verdicts import Decider
     from cw_snapshot.snapshot.memory.journal import Fault
+    from cw_snapshot.snapshot.placeholder import Placeholder
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +82,9 @@ class RestoreOrder:
     trust: bool
     plan_only: bool
     addresses: Readdressing | None = None
-    """None outside a cluster: the tree is the whole job, and keeps its addresses."""
+    """None if the tree is the whole job, and keeps its addresses."""
+    into: Placeholder | None = None
+    """Its new container. `record` then has that container's labels and owner."""
 
     @property
     def phases(self) -> tuple[Phase, ...]:

@@ -46,8 +46,13 @@ def lives(pid: int, starttime: int, boot: str, space: int = 0) -> bool:
 def is_locked(status: Path) -> bool | None:
     """Whether the cw-init that will write this status file is alive, in any namespace. None if it has no
     lock, as in older versions."""
+    return is_held(status.with_name(RUNNING_LOCK))
+
+
+def is_held(lock: Path) -> bool | None:
+    """Whether somebody holds a file's exclusive flock(2); None if that can't be told."""
     try:
-        fd = os.open(status.with_name(RUNNING_LOCK), os.O_RDWR | os.O_CLOEXEC)
+        fd = os.open(lock, os.O_RDWR | os.O_CLOEXEC)
     except OSError:
         return None
     try:

@@ -25,7 +25,7 @@ from cw_snapshot.storage.repository import Repository
 _TRIES = 2
 """Attempts per snapshot when criu fails: memory may have been short."""
 _RUNS = {"job-runs", "job-out-of-sight", "part-of-job", "original-runs", "cluster-job-runs"}
-_NOT_NOW = {*_RUNS, "nodes-may-run-job", "job-is-restored", "busy"}
+NOT_NOW = {*_RUNS, "nodes-may-run-job", "job-is-restored", "busy"}
 """The job is or may be running, so another snapshot would fail the same way."""
 _NEWER_OR_ELSEWHERE = {"unsupported-format", "foreign-object", "index-damaged", "object-unreadable"}
 _KEYS_AND_STATE = {
@@ -103,7 +103,7 @@ def resume(
         except CwError as error:
             if (
                 signal_behind(error)
-                or error.code in _NOT_NOW | _NOT_BY_US
+                or error.code in NOT_NOW | _NOT_BY_US
                 or error.exit_code in (ExitCode.UNREACHABLE, ExitCode.NOT_PERMITTED, ExitCode.USAGE)
                 or (error.code == _MISSING and _is_all_here(repository, ref))
             ):

@@ -6,6 +6,7 @@ Based on NVIDIA's issues and users' reports (drivers 570 to 610); not tested on 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 
 from cw_snapshot.snapshot import native
 
@@ -53,9 +54,10 @@ def why_no_preload() -> str:
     return ""
 
 
-def with_libraries(environment: Mapping[str, str]) -> dict[str, str]:
+def with_libraries(environment: Mapping[str, str], folder: Path | None = None) -> dict[str, str]:
     """A GPU job's environment with this node's NCCL libraries.
 
+    :param folder: where the job sees copies of them, in a container.
     :raises NativePartsMissingError: the C parts are not installed.
     """
     job = {name: value for name, value in environment.items() if name != WANTS_LIBRARIES}
@@ -63,6 +65,7 @@ def with_libraries(environment: Mapping[str, str]) -> dict[str, str]:
     # Every program of the job would complain. Without the library, a take refuses living communicators.
     if why_no_preload():
         return job
+    library = folder / library.name if folder else library
     # First, because the user may preload NCCL itself. A job that a job starts must not get two of ours.
     theirs = job.get("LD_PRELOAD", "").replace(":", " ").split()
     preloads = [str(library), *(p for p in theirs if not p.endswith(f"/{library.name}"))]

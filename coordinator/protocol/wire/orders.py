@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.snapshot.placeholder import Placeholder
 from cw_snapshot.storage.manifest import ManifestRef
 
 
@@ -77,6 +79,9 @@ def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
             plan_only=order.plan_only,
         )
     )
+    if order.into:
+        begin.protocol = service.CONTAINER_PROTOCOL
+        begin.restore.into.CopyFrom(wire.Placeholder(**asdict(order.into)))
     return begin
 
 
@@ -146,6 +151,7 @@ def from_wire(begin: wire.Begin) -> Order:
         told.trust,
         told.plan_only,
         _readdressing(told),
+        Placeholder(told.into.pid, told.into.starttime, told.into.tether) if told.HasField("into") else None,
     )
 
 

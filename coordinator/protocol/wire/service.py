@@ -13,7 +13,7 @@ import grpc
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
 SERVICE = "cw_snapshot.v1.Agent"
-PROTOCOL = 5
+PROTOCOL = 6
 """The version of `agent.proto`, whose header says when to raise it."""
 KEEPALIVE = (
     ("grpc.keepalive_time_ms", 10_000),
@@ -39,12 +39,15 @@ _UNARY: dict[str, tuple[Any, Any]] = {
     "Links": (wire.JobQuery, wire.LinkFacts),
     "End": (wire.EndRequest, wire.JobFacts),
     "Settle": (wire.SettleRequest, wire.SettleFacts),
+    "Answer": (wire.StandbyAnswer, wire.Nothing),
+    "Notice": (wire.JobQuery, wire.Nothing),
 }
 
 
 PLAN_PROTOCOL = 4
 """The protocol version that a take's plan needs."""
 MOVE_PROTOCOL = NCCL_PROTOCOL = 5
+CONTAINER_PROTOCOL = 6
 
 
 def needed_protocol(*, gpu: bool) -> int:
@@ -70,6 +73,8 @@ class Servicer(Protocol):
     def links(self, request: wire.JobQuery) -> wire.LinkFacts: ...
     def end(self, request: wire.EndRequest) -> wire.JobFacts: ...
     def settle(self, request: wire.SettleRequest) -> wire.SettleFacts: ...
+    def answer(self, request: wire.StandbyAnswer) -> wire.Nothing: ...
+    def notice(self, request: wire.JobQuery) -> wire.Nothing: ...
     def operate(
         self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext
     ) -> Iterator[wire.FromNode]: ...

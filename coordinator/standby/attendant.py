@@ -1,0 +1,63 @@
+"""The process that serves one request of one cw-standby.
+
+python -I -m cw_snapshot.coordinator.standby.attendant FD
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import traceback
+
+from cw_snapshot.coordinator.limits import raise_descriptor_limit
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records import requester
+from cw_snapshot.coordinator.settings import load_settings
+from cw_snapshot.coordinator.standby.caller import Caller, send
+from cw_snapshot.coordinator.standby.service import NODE
+from cw_snapshot.errors import CwError, InternalError, SystemFailedError
+
+
+def _serve(caller: Caller) -> None:
+    """Imports only what the request needs: the container can't exit before `ended` is answered."""
+    if caller.request.kind == "begin":
+        from cw_snapshot.coordinator.standby.beginning import begin
+
+        begin(caller)
+    elif caller.request.kind == "notice":
+        from cw_snapshot.coordinator.standby.saving import save
+
+        save(caller)
+    else:
+        from cw_snapshot.coordinator.standby.ending import end
+
+        end(caller)
+
+
+def _told(error: Exception) -> CwError:
+    if isinstance(error, CwError):
+        return error
+    traceback.print_exception(error)
+    return SystemFailedError(error) if isinstance(error, OSError) else InternalError(what=repr(error))
+
+
+def main(connection: socket.socket) -> None:
+    connection.settimeout(deadlines.STANDBY.total_seconds())
+    try:
+        caller = Caller(connection, load_settings(os.environ, {}), os.environ[NODE])
+        container = caller.container
+        where = {"pid": caller.peer.pid, "container": container.name, "pod": container.pod}
+        requester.act_for({"via": "standby", "uid": container.uid, "owner": container.owner, **where})
+        _serve(caller)
+    except Exception as error:
+        told = _told(error)
+        send(connection, f"note {told}")
+        send(connection, f"refused {told.exit_code:d}")
+    finally:
+        connection.shutdown(socket.SHUT_WR)
+
+
+if __name__ == "__main__":
+    raise_descriptor_limit()
+    main(socket.socket(fileno=int(sys.argv[1])))

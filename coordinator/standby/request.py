@@ -1,0 +1,88 @@
+"""What a cw-standby asks. Pure; the container controls every byte of it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.jobs import check_identity, parse_labels
+from cw_snapshot.coordinator.settings import parse_duration
+from cw_snapshot.errors import UsageError
+from cw_snapshot.snapshot.files.rules import FilePolicy
+
+MESSAGE = 16384
+"""The largest message, in bytes (standby_c/standby.h)."""
+_HEAD = re.compile(r"1 (begin|notice|ended) ([0-9]{1,7})")
+_RANKS = ("NODE_RANK", "JOB_COMPLETION_INDEX", "SLURM_NODEID")
+_MOST_TREES = 4096
+_POLICIES = ("rewind", "keep", "refuse")
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A request, with the options of `cw-standby --help`."""
+
+    kind: str
+    number: int
+    """For `begin` the descriptor of the tether; for `ended` the job's status as of wait(2)."""
+    job: str
+    tree: int
+    trees: int
+    labels: dict[str, str]
+    files: FilePolicy
+    grace: timedelta
+    wait: timedelta
+    gpu: bool
+    folder: Path
+    """Where the container sees cw-standby."""
+    command: list[str]
+
+
+def parse(message: bytes, environment: Mapping[str, str]) -> Request:
+    """Unknown fields are ignored.
+
+    :param environment: the standby's.
+    :raises UsageError, BadIdentityError: it is not valid.
+    """
+    first, *rest = message.decode(errors="replace").split("\0")
+    if not (head := _HEAD.fullmatch(first)):
+        raise UsageError(what="the agent does not know this request; use the cw-standby beside its socket")
+    fields = [field.partition("=")[::2] for field in rest]
+    given = dict(fields)
+    trees = _number("--nnodes", given.get("nnodes", "1"), 1, _MOST_TREES)
+    rank = "0" if trees == 1 else next((environment[name] for name in _RANKS if name in environment), "")
+    if (files := given.get("files", "rewind")) not in _POLICIES:
+        raise UsageError(what=f"--files takes {', '.join(_POLICIES)}; not {files!r}")
+    labels = parse_labels(value for name, value in fields if name == "label")
+    if reserved := [key for key in labels if key.startswith("kubernetes.")]:
+        raise UsageError(what=f"the label {reserved[0]} is set by the agent")
+    return Request(
+        kind=head[1],
+        number=int(head[2]),
+        job=check_identity("job id", given.get("job-id", "")),
+        tree=_number("--node-rank", given.get("node-rank", rank), 0, trees - 1),
+        trees=trees,
+        labels=labels,
+        files=FilePolicy(files),
+        grace=_time("--grace", given.get("grace", "30s")),
+        wait=_time("--wait", given.get("wait", "10m")),
+        gpu="gpu" in given,
+        folder=Path(given.get("folder", "/")),
+        command=[value for name, value in fields if name == "command"],
+    )
+
+
+def _number(option: str, text: str, least: int, most: int) -> int:
+    if not (re.fullmatch(r"[0-9]{1,9}", text.strip()) and least <= int(text.strip()) <= most):
+        raise UsageError(what=f"{option} needs a number from {least} to {most}, not {text!r}")
+    return int(text.strip())
+
+
+def _time(option: str, text: str) -> timedelta:
+    try:
+        return parse_duration(text)
+    except ValueError as error:
+        raise UsageError(what=f"{option}: {error}") from error

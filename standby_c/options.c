@@ -1,0 +1,137 @@
+/* The command line. The agent checks the values that only it uses. */
+#define _GNU_SOURCE
+#include "standby.h"
+
+#include <getopt.h>
+#include <libgen.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <strings.h>
+#include <unistd.h>
+
+static const char help[] =
+	"Usage: cw-standby --job-id ID [OPTIONS] -- CMD [ARG...]\n"
+	"\n"
+	"In a container: have the node's agent restore the job's newest good snapshot, or start CMD\n"
+	"if there is none. Signals are passed on to the job.\n"
+	"\n"
+	"  --job-id ID        The job's name. In a pod it becomes NAMESPACE.ID.\n"
+	"  --nnodes N         The number of containers in the job (default: 1).\n"
+	"  --node-rank R      This container's number (default: NODE_RANK, JOB_COMPLETION_INDEX or\n"
+	"                     SLURM_NODEID).\n"
+	"  --label KEY=VALUE  A label for policies; may be repeated.\n"
+	"  --on-signal NAME   On this signal, such as TERM, take the job, end it, and exit with 75.\n"
+	"  --grace TIME       How long to retry that take (default: 30s).\n"
+	"  --files POLICY     rewind (default), keep or refuse files that changed after the snapshot.\n"
+	"  --gpu              The job uses NVIDIA GPUs.\n"
+	"  --allow-io-uring   Don't deny io_uring. A job that uses it can't be taken.\n"
+	"  --wait TIME        How long to wait for the agent, the other containers, and the end of an\n"
+	"                     earlier incarnation (default: 10m).\n"
+	"  --socket PATH      The agent's socket (default: standby.sock beside this program).\n"
+	"  --help, --version\n"
+	"\n"
+	"EXIT STATUS\n"
+	"  The job's own status, or 128 + its signal. Otherwise:\n"
+	"  2    wrong usage\n"
+	"  3    the job runs elsewhere, lacks containers, or its snapshots can't be restored here\n"
+	"  4    the agent is away or the restore was cut off; the job does not run\n"
+	"  6-8  the repository is missing, damaged or unreachable; nothing was started\n"
+	"  9    the job belongs to somebody else\n"
+	"  75   the job was saved and ended: start the container again\n"
+	"  127  CMD could not be executed\n";
+
+enum { FOR_AGENT = 1, JOB_ID, ON_SIGNAL, WAIT, SOCKET, IO_URING, VERSION, HELP = 'h' };
+
+static const struct option known[] = {
+	{ "job-id", required_argument, NULL, JOB_ID },
+	{ "nnodes", required_argument, NULL, FOR_AGENT },
+	{ "node-rank", required_argument, NULL, FOR_AGENT },
+	{ "label", required_argument, NULL, FOR_AGENT },
+	{ "grace", required_argument, NULL, FOR_AGENT },
+	{ "files", required_argument, NULL, FOR_AGENT },
+	{ "gpu", no_argument, NULL, FOR_AGENT },
+	{ "on-signal", required_argument, NULL, ON_SIGNAL },
+	{ "wait", required_argument, NULL, WAIT },
+	{ "socket", required_argument, NULL, SOCKET },
+	{ "allow-io-uring", no_argument, NULL, IO_URING },
+	{ "version", no_argument, NULL, VERSION },
+	{ "help", no_argument, NULL, HELP },
+	{ 0 },
+};
+
+static _Noreturn void wrong(const char *what, const char *value)
+{
+	cw_say("%s%s\nFix: see `cw-standby --help`.", what, value);
+	exit(EXIT_USAGE);
+}
+
+/* Returns whether there was room. */
+static int add(struct options *o, const char *name, const char *value)
+{
+	size_t room = sizeof(o->fields) - o->size;
+	size_t size = (size_t)snprintf(o->fields + o->size, room, "%s=%s", name, value) + 1;
+
+	if (size <= room)
+		o->size += size;
+	return size <= room;
+}
+
+static int signal_of(const char *name)
+{
+	static const struct { const char *name; int number; } allowed[] = {
+		{ "USR1", SIGUSR1 }, { "USR2", SIGUSR2 }, { "TERM", SIGTERM },
+		{ "HUP", SIGHUP },   { "INT", SIGINT },	  { "XCPU", SIGXCPU },
+	};
+
+	for (size_t i = 0; i < sizeof(allowed) / sizeof(*allowed); i++)
+		if (!strcasecmp(name + (strncasecmp(name, "SIG", 3) ? 0 : 3), allowed[i].name))
+			return allowed[i].number;
+	wrong("--on-signal takes USR1, USR2, TERM, HUP, INT or XCPU, not ", name);
+}
+
+static double seconds_of(const char *text)
+{
+	char *unit;
+	double number = strtod(text, &unit);
+	int factor = !*unit || !strcmp(unit, "s") ? 1 : !strcmp(unit, "m") ? 60 : !strcmp(unit, "h") ? 3600 : 0;
+
+	if (!factor || !(number > 0))
+		wrong("--wait takes a time such as 90s, 10m or 2h, not ", text);
+	return number * factor;
+}
+
+void cw_read_options(struct options *o, int argc, char **argv)
+{
+	char program[PATH_MAX] = "";
+	int named = 0, index = 0, found;
+
+	const char *folder = readlink("/proc/self/exe", program, sizeof(program) - 1) > 0 ? dirname(program) : ".";
+	snprintf(o->socket, sizeof(o->socket), "%s/standby.sock", folder);
+	add(o, "folder", folder);
+	o->wait = 600;
+	opterr = 0;
+	for (int at = optind; (found = getopt_long(argc, argv, "+h", known, &index)) != -1; at = optind) {
+		if (found == HELP || found == VERSION)
+			exit(fputs(found == HELP ? help : "cw-standby " CW_VERSION "\n", stdout) < 0);
+		if (found == '?')
+			wrong("unknown option, or its value is missing: ", argv[at]);
+		if (found == ON_SIGNAL)
+			o->notice = signal_of(optarg);
+		if (found == WAIT)
+			o->wait = seconds_of(optarg);
+		if (found == SOCKET)
+			snprintf(o->socket, sizeof(o->socket), "%s", optarg);
+		o->allow_io_uring |= found == IO_URING;
+		named |= found == JOB_ID;
+		if (!add(o, known[index].name, known[index].has_arg ? optarg : ""))
+			wrong("the options exceed 16 KiB at --", known[index].name);
+	}
+	o->command = argv + optind;
+	if (!named || !o->command[0])
+		wrong(named ? "the command" : "--job-id", " is missing");
+	/* Only for display, so a long one may be cut. */
+	for (char **word = o->command; *word && add(o, "command", *word); word++)
+		;
+}

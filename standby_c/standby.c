@@ -1,0 +1,282 @@
+/* cw-standby: the front of a container's command (docs/internals/standby.md).
+ *
+ * The job is either our child, or the agent restores it beside us, below a cw-init that holds the other end
+ * of our tether. Either way we pass signals on, reap, and exit with its status, without needing the agent.
+ *
+ * Invariant: the job runs once or not at all. The command starts only after the agent has recorded it, and a
+ * restored job is killed when its tether closes.
+ */
+#define _GNU_SOURCE
+#include "standby.h"
+
+#include "../criu_cow_c/io_uring_filter.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <poll.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/prctl.h>
+#include <sys/signalfd.h>
+#include <sys/socket.h>
+#include <sys/wait.h>
+#include <time.h>
+#include <unistd.h>
+
+/* The agent sends this when another container of the job got its notice. */
+#define PEERS_NOTICE SIGPWR
+
+enum { NO_STATUS = -1, RETRY_MS = 500, FOR_EVER = -1 };
+
+static const int watched[] = { SIGCHLD, SIGTERM, SIGINT,   SIGHUP,  SIGQUIT,
+			       SIGUSR1, SIGUSR2, SIGWINCH, SIGXCPU, PEERS_NOTICE };
+
+static struct options options;
+static int signals;
+static sigset_t inherited_mask;
+static struct {
+	pid_t child; /* until it is reaped */
+	int tether; /* until its end */
+	int status; /* as of wait(2) */
+} job = { 0, -1, NO_STATUS };
+
+static _Noreturn void fail(const char *what)
+{
+	cw_say("%s: %s. The job does not run.", what, strerror(errno));
+	exit(EXIT_ABORTED);
+}
+
+static int asks_to_end(int number)
+{
+	return number == SIGTERM || number == SIGINT || number == SIGHUP || number == SIGQUIT;
+}
+
+static int exit_code(void)
+{
+	return WIFSIGNALED(job.status) ? 128 + WTERMSIG(job.status) : WEXITSTATUS(job.status);
+}
+
+/* Reap, and return the signal that came; 0 if it was only SIGCHLD. */
+static int next_signal(void)
+{
+	struct signalfd_siginfo info;
+	int status;
+
+	if (read(signals, &info, sizeof(info)) != sizeof(info))
+		return 0;
+	for (pid_t pid; (pid = waitpid(-1, &status, WNOHANG | __WALL)) > 0;) {
+		if (pid == job.child) {
+			kill(-pid, SIGKILL); /* a sandbox may have no pid namespace whose end would do that */
+			job.child = 0;
+			job.status = status;
+		}
+	}
+	return info.ssi_signo == SIGCHLD ? 0 : (int)info.ssi_signo;
+}
+
+/* While no job runs, wait for a message. NULL at the end of the connection or of the time. */
+static char *await(int agent, int milliseconds)
+{
+	struct pollfd ready[] = { { .fd = agent, .events = POLLIN }, { .fd = signals, .events = POLLIN } };
+
+	while (poll(ready, 2, milliseconds)) {
+		if (ready[0].revents)
+			return cw_hear(agent);
+		int number = next_signal();
+		if (asks_to_end(number))
+			exit(job.status == NO_STATUS ? 128 + number : exit_code());
+	}
+	return NULL;
+}
+
+static _Noreturn void become_command(int gate)
+{
+	char go;
+
+	/* criu dumps only a tree whose root leads its session. */
+	if (setsid() < 0 || prctl(PR_SET_PDEATHSIG, SIGKILL) || read(gate, &go, 1) != 1)
+		_exit(EXIT_ABORTED);
+	if (!options.allow_io_uring && cw_deny_io_uring())
+		cw_say("warning: io_uring can't be denied (%s); a job that uses it can't be taken", strerror(errno));
+	sigprocmask(SIG_SETMASK, &inherited_mask, NULL);
+	execvp(options.command[0], options.command);
+	cw_say("%s could not be executed: %s", options.command[0], strerror(errno));
+	_exit(127);
+}
+
+/* Fork the command. It waits for a byte on the returned descriptor. */
+static int fork_held(void)
+{
+	int gate[2];
+
+	if (pipe2(gate, O_CLOEXEC) || (job.child = fork()) < 0)
+		fail("fork");
+	if (!job.child) {
+		close(gate[1]);
+		become_command(gate[0]);
+	}
+	close(gate[0]);
+	return gate[1];
+}
+
+/* Obey the agent until there is a job, or it hangs up. Returns whether the command was started. */
+static int obey(int agent)
+{
+	int gate = -1, code;
+
+	for (char *word; (word = await(agent, FOR_EVER));) {
+		if (sscanf(word, "refused %d", &code) == 1)
+			exit(code);
+		if (!strncmp(word, "restored ", 9)) {
+			cw_say("%s", word + 9);
+			return 0;
+		}
+		if (!strncmp(word, "env ", 4))
+			putenv(strdup(word + 4));
+		if (!strcmp(word, "fork")) {
+			gate = fork_held();
+			cw_tell(agent, "forked", job.child);
+		}
+		if (!strcmp(word, "go") && write(gate, "", 1) == 1)
+			return !close(gate);
+	}
+	errno = ECONNRESET;
+	if (gate >= 0)
+		fail("the agent went away during the start");
+	return 0;
+}
+
+/* Returns whether there is a job to tend; if not, errno says why. */
+static int try_to_begin(void)
+{
+	int tether[2];
+	char first;
+
+	if (socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, tether))
+		fail("socketpair");
+	int agent = cw_ask(&options, "begin", tether[1]);
+	int error = agent < 0 ? errno : ECONNRESET;
+	int started = agent >= 0 && obey(agent);
+	if (agent >= 0)
+		close(agent);
+	close(tether[1]);
+	/* Only a cw-init writes to it. One that comes later finds it closed. */
+	if (!started && recv(tether[0], &first, 1, MSG_PEEK | MSG_DONTWAIT) == 1)
+		job.tether = tether[0];
+	else
+		close(tether[0]);
+	errno = error;
+	return started || job.tether >= 0;
+}
+
+static double now(void)
+{
+	struct timespec time;
+
+	clock_gettime(CLOCK_MONOTONIC, &time);
+	return (double)time.tv_sec + (double)time.tv_nsec / 1e9;
+}
+
+static void begin(void)
+{
+	double deadline = now() + options.wait;
+
+	for (int told = 0; !try_to_begin(); await(-1, RETRY_MS)) {
+		if (!told++)
+			cw_say("waiting for the agent at %s: %s", options.socket, strerror(errno));
+		if (now() > deadline) {
+			cw_say("no agent answers. The job was not started, because it may have a snapshot.\n"
+			       "Fix: run `cw-snapshot agent --standby-dir DIR` on the node, and mount all of DIR.");
+			exit(EXIT_ABORTED);
+		}
+	}
+}
+
+static void pass_on(int number)
+{
+	if (job.child)
+		kill(job.child, number);
+	else if (job.tether >= 0)
+		cw_tell(job.tether, "signal", number);
+}
+
+static void read_tether(void)
+{
+	char *word = cw_hear(job.tether);
+	int code, number;
+
+	if (!word) {
+		close(job.tether);
+		job.tether = -1;
+	} else if (sscanf(word, "exit %d %d", &code, &number) == 2) {
+		job.status = number ? number : code << 8;
+	} else { /* `begin`: what came before was a restore that failed */
+		job.status = NO_STATUS;
+	}
+}
+
+/* Until the job has ended, and the agent has answered a notice. */
+static void tend(void)
+{
+	int saving = -1, withheld = 0;
+
+	while (job.child || job.tether >= 0 || saving >= 0) {
+		struct pollfd ready[] = { { .fd = signals, .events = POLLIN },
+					  { .fd = job.tether, .events = POLLIN },
+					  { .fd = saving, .events = POLLIN } };
+
+		poll(ready, 3, FOR_EVER);
+		if (ready[1].revents)
+			read_tether();
+		if (ready[2].revents && !cw_hear(saving)) {
+			close(saving);
+			saving = -1;
+		}
+		int number = next_signal();
+		if (number && (number == options.notice || number == PEERS_NOTICE)) {
+			withheld = asks_to_end(number) ? number : withheld;
+			if (saving < 0 && (saving = cw_ask(&options, "notice", 0)) < 0)
+				cw_say("the job could not be saved: no agent at %s: %s", options.socket, strerror(errno));
+		} else if (number) {
+			pass_on(number);
+		}
+		if (withheld && saving < 0) { /* a job that was not saved gets its chance to shut down */
+			pass_on(withheld);
+			withheld = 0;
+		}
+	}
+}
+
+/* The agent knows whether the job was saved. It answers once no take needs this container any more. */
+static int report_end(void)
+{
+	int code = exit_code(), agent = cw_ask(&options, "ended", job.status);
+
+	for (char *word; agent >= 0 && (word = await(agent, FOR_EVER));)
+		sscanf(word, "exit %d", &code);
+	return code;
+}
+
+int main(int argc, char **argv)
+{
+	sigset_t set;
+
+	cw_read_options(&options, argc, argv);
+	signal(SIGCHLD, SIG_DFL);
+	sigemptyset(&set);
+	for (size_t i = 0; i < sizeof(watched) / sizeof(*watched); i++)
+		sigaddset(&set, watched[i]);
+	signals = signalfd(-1, &set, SFD_CLOEXEC | SFD_NONBLOCK);
+	sigaddset(&set, SIGPIPE);
+	if (signals < 0 || sigprocmask(SIG_BLOCK, &set, &inherited_mask) || prctl(PR_SET_CHILD_SUBREAPER, 1))
+		fail("signals");
+	begin();
+	tend();
+	if (job.status != NO_STATUS)
+		return report_end();
+	cw_say("the restore was cut off, or its cw-init was killed. The job does not run.\n"
+	       "Fix: start the container again; `cw-snapshot status` on the node shows the restore.");
+	return EXIT_ABORTED;
+}

@@ -1,0 +1,37 @@
+#ifndef CW_STANDBY_H
+#define CW_STANDBY_H
+
+#include <limits.h>
+#include <stddef.h>
+
+/* errors/base.py */
+enum { EXIT_USAGE = 2, EXIT_ABORTED = 4 };
+
+/* The largest message in either direction. */
+enum { MESSAGE = 16384 };
+
+struct options {
+	char **command;
+	char socket[PATH_MAX + 16];
+	double wait; /* seconds */
+	int notice; /* signal, or 0 */
+	int allow_io_uring;
+	char fields[MESSAGE - 64]; /* for the agent: NAME=VALUE, each ended by NUL */
+	size_t size;
+};
+
+/* Exits for wrong usage and for --help. */
+void cw_read_options(struct options *o, int argc, char **argv);
+
+__attribute__((format(printf, 1, 2))) void cw_say(const char *format, ...);
+
+/* Connect and send a request. Returns the connection, or -1 with errno. */
+int cw_ask(const struct options *o, const char *request, int number);
+
+/* Send `WORD NUMBER`, if the other end is there and has room. */
+void cw_tell(int fd, const char *word, int number);
+
+/* The next message, valid until the next call; NULL at the end. Notes are printed, too. */
+char *cw_hear(int fd);
+
+#endif
