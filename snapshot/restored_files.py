@@ -8,13 +8,15 @@ from typing import Any
 
 from cw_snapshot.snapshot import mended_images
 from cw_snapshot.snapshot.files import ghosts, place_evidence, place_restore, watches
+from cw_snapshot.snapshot.files.changes_format import KEY
+from cw_snapshot.snapshot.files.changes_restore import RestoredChanges
 from cw_snapshot.snapshot.files.opened import OpenedFiles
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore import ImageEdit, PourFile, apply, edit_images
 from cw_snapshot.snapshot.files.rules import Decision, FilePolicy
 from cw_snapshot.snapshot.files.survey import decide_all, outputs_of, refuse_if_needed
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.kernel.roots import Root, as_its_user, as_ourselves
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root, as_its_user, as_ourselves
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
 
 
@@ -30,6 +32,7 @@ class RestoredFiles:
         self._redirect_to: Path | None = None
         self._ghosts: list[Path] = []
         self._stand_ins: list[Path] = []
+        self._changes: RestoredChanges | None = None
         self.records = [FileRecord.from_json(record) for record in metadata["files"]]
         self.places = place_evidence.of_metadata(metadata)
         self.decisions: list[Decision] = []
@@ -40,8 +43,11 @@ class RestoredFiles:
     def plan(self, policy: FilePolicy, redirect_to: Path | None, own_log: str) -> list[Decision]:
         """Decide about every file and place, or raise `FilesDifferError`. Nothing is changed."""
         self._redirect_to = redirect_to
+        if isinstance(self._root, ContainerRoot) and KEY in self._metadata:
+            self._changes = RestoredChanges(self._metadata, self._root, policy)
+            self.findings = self._changes.plan()
         self.decisions = decide_all(
-            self.records,
+            [r for r in self.records if not (self._changes and r.path in self._changes.held)],
             policy,
             redirect_to=redirect_to,
             own_log=own_log if self._root == ROOT else "",
@@ -78,6 +84,9 @@ class RestoredFiles:
                 self.decisions, pour=from_store, redirect_to=to, tag=tag, notes=notes, own=own, root=root
             )
 
+        if self._changes:
+            self._changes.write(pour, tag, notes)
+            self.records = [self._changes.as_written(record) for record in self.records]
         ghosts.set_apart(images, tree)
         self._ghosts = ghosts.names(images, root)
         ghosts.remove(self._ghosts, root)  # left by a killed restore
@@ -85,6 +94,8 @@ class RestoredFiles:
         notes += mended_images.before_restore(images, root)
         self._stand_ins = watches.stand_ins(images, root)
         place_restore.forget_modes(images)
+        if isinstance(root, ContainerRoot):
+            place_restore.resolve_socket_names(images, root)
 
     def opened(self, images: Path) -> OpenedFiles:
         """Check the names just before criu opens them."""
@@ -92,7 +103,9 @@ class RestoredFiles:
 
     def abort(self) -> None:
         """Clean up after a failure, when criu is gone."""
-        ghosts.remove(self._ghosts, self._root)
+        ghosts.remove([*self._ghosts, *self._stand_ins], self._root)
+        if self._changes:
+            self._changes.undo()
 
     def end(self, *, went: bool) -> None:
         """Remove what only criu needed.
@@ -100,3 +113,5 @@ class RestoredFiles:
         :param went: the job runs.
         """
         ghosts.remove(self._stand_ins, self._root)
+        if self._changes:
+            self._changes.end(went=went)

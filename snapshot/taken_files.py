@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -15,9 +16,10 @@ from cw_snapshot.snapshot.files import linked as linked_files
 from cw_snapshot.snapshot.files import place_evidence
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.carried import CarriedBytes
+from cw_snapshot.snapshot.files.changes_take import TakenChanges
 from cw_snapshot.snapshot.files.survey import outputs_of
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.kernel.roots import Root
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.preflight import restorability
 
 
@@ -33,23 +35,40 @@ class TakenFiles:
         self._goes_on = goes_on
         self._evidence = file_evidence.StopEvidence([], {})
         self._privileges: list[Finding] = []
+        self._changes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
+        self._held: list[file_records.FileRecord] = []
+        """The job's files that come with the container's changes, and need no other evidence."""
         self.records: list[file_records.FileRecord] = []
         self.places: list[place_evidence.Place] = []
 
     def preflight(self) -> list[Finding]:
         """Findings about what a container has written."""
-        return []
+        return self._changes.preflight() if self._changes else []
 
     def prepare(self, images: Path, mapped: Collection[str]) -> None:
-        """Before the pause: read ahead what a container has written."""
+        """Before the pause: read ahead what a container has written.
+
+        :param mapped: files that are mapped shared and writable.
+        """
+        if self._changes:
+            self._changes.read_ahead({*mapped, *linked_files.written(images)})
 
     def stopped(self) -> None:
         """The job has stopped: catch up with it in the background."""
+        if self._changes:
+            self._changes.catch_up()
 
     def at_stop(self, images: Path, mapped: Collection[str], left: Callable[[], timedelta]) -> None:
         """In the pause; see :func:`.files.evidence.at_stop`."""
         mapped = {*mapped, *linked_files.written(images)}
-        self._evidence = file_evidence.at_stop(file_records.records(images), self._root, mapped, left)
+        found = file_records.records(images)
+        if changes := self._changes:
+            changes.wait(left)
+            self._held = [
+                replace(changes.described(r), mapped=r.path in mapped) for r in found if r.path in changes
+            ]
+            found = [r for r in found if r.path not in changes]
+        self._evidence = file_evidence.at_stop(found, self._root, mapped, left)
 
     def carry(self, images: Path, written: Collection[int], job: RootFacts) -> dict[str, CarriedBytes]:
         """Right after the pause: the bytes to store, by stream name; see
@@ -62,13 +81,16 @@ class TakenFiles:
             r for r in self._evidence.records if r.carried and not r.our_launcher and r.path not in outputs
         ]
         self._privileges = privileges.findings(images, carried, job.uid)
-        return self._evidence.carried
+        return self._evidence.carried | (self._changes.streams() if self._changes else {})
 
     def complete(self, job: RootFacts) -> list[Finding]:
         """Finish :attr:`records`. Returns what would prevent a restore."""
         self.records = file_evidence.after_go(self._evidence, self._root)
         outputs = outputs_of(job.stdio)
         found = restorability.findings(self.records, self.places, self._root, outputs, goes_on=self._goes_on)
+        if self._changes:
+            self.records += self._held
+            found += self._changes.findings() + restorability.about_changed(self._held)
         return found + self._privileges
 
     def since(
@@ -83,12 +105,16 @@ class TakenFiles:
 
     def metadata(self) -> dict[str, Any]:
         """Additions to the tree's metadata."""
-        return {}
+        return self._changes.metadata(r.path for r in self._held) if self._changes else {}
 
     def close(self) -> None:
         """End any work in the background."""
+        if self._changes:
+            self._changes.close()
 
     def _find_places(self, images: Path, job: RootFacts) -> None:
         needed = place_evidence.temporary(job.tmpdir, self._root, job.began, job.uid)
         needed += place_evidence.imaged(images, self._root)
         self.places = place_evidence.read(needed, self._root, job.began, self._evidence.records)
+        if self._changes:
+            self.places = [place for place in self.places if place.path not in self._changes]

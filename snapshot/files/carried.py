@@ -38,10 +38,17 @@ class CarriedBytes:
         self.size = size
 
     @classmethod
-    def read(cls, path: Path, size: int, in_time: Callable[[], None] = lambda: None) -> CarriedBytes:
+    def read(
+        cls,
+        path: Path,
+        size: int,
+        in_time: Callable[[], None] = lambda: None,
+        spend: Callable[[int], None] = lambda _: None,
+    ) -> CarriedBytes:
         """Read the first `size` bytes of a file.
 
         :param in_time: called periodically; raises when it takes too long.
+        :param spend: called with the size of each piece before it is read; raises when that is too much.
         """
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # never wait for a lease
         try:
@@ -52,7 +59,8 @@ class CarriedBytes:
                 at = min(size, -(-os.lseek(fd, data, os.SEEK_HOLE) // STORED_PAGE) * STORED_PAGE)
                 for offset in range(data // STORED_PAGE * STORED_PAGE, at, _READ_BYTES):
                     in_time()
-                    parts.append((offset, os.pread(fd, min(_READ_BYTES, at - offset), offset)))
+                    spend(count := min(_READ_BYTES, at - offset))
+                    parts.append((offset, os.pread(fd, count, offset)))
         finally:
             os.close(fd)
         return cls(parts, size)
@@ -90,9 +98,9 @@ class CarriedBytes:
             index = bisect_right(self._starts, start + done) - 1
             first, data = self._parts[index]
             part = memoryview(data)[start + done - first :][: len(buffer) - done]
-            if not part:  # the end of the last page
-                buffer[done:] = bytes(len(buffer) - done)
-                return
+            if not part:  # the rest of a part's last page
+                end = self._starts[index + 1] - start if index + 1 < len(self._starts) else len(buffer)
+                part = memoryview(bytes(min(end, len(buffer)) - done))
             buffer[done : done + len(part)] = part
             done += len(part)
 

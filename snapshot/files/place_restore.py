@@ -18,9 +18,11 @@ from cw_snapshot.snapshot.files.place_evidence import Need, Place
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.rules import Act, Decision
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root, viewer
-from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, hold, look
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, hold, look, resolve
 from cw_snapshot.snapshot.network.socket_peers import unix_listeners
 
+_SUN_PATH = 108
+"""unix(7)."""
 _KINDS = {
     Need.FOLDER: (stat.S_ISDIR, "directory"),
     Need.ABOVE: (stat.S_ISDIR, "directory"),
@@ -103,6 +105,23 @@ def forget_modes(folder: Path) -> None:
     for entry in entries:
         if entry.HasField("reg") and (stat.S_ISDIR(entry.reg.mode) or stat.S_ISFIFO(entry.reg.mode)):
             entry.reg.ClearField("mode")
+    images.store(path, entries)
+
+
+def resolve_socket_names(folder: Path, root: ContainerRoot) -> None:
+    """Take links such as /var/run out of the names of unix sockets: criu follows none in a container.
+
+    :param folder: criu's images.
+    """
+    path = folder / "files.img"
+    entries = images.load(path, "fdinfo", "file_entry")
+    for usk in (entry.usk for entry in entries if entry.usk.name[:1] not in (b"", b"\0")):
+        name = Path("/", os.fsdecode(usk.name_dir), os.fsdecode(usk.name.partition(b"\0")[0]))
+        with suppress(OSError):  # criu reports it, if it needs the folder
+            real = Path(resolve(name.parent, root), name.name)
+            if real != name and len(os.fsencode(real)) < _SUN_PATH:
+                usk.name = os.fsencode(real) + b"\0"
+                usk.ClearField("name_dir")
     images.store(path, entries)
 
 

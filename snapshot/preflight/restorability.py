@@ -17,9 +17,10 @@ from pathlib import Path
 
 from cw_snapshot.snapshot import describe, platform_facts
 from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.files import areas, place_evidence, place_restore
 from cw_snapshot.snapshot.files import evidence as file_evidence
-from cw_snapshot.snapshot.files import place_evidence, place_restore
 from cw_snapshot.snapshot.files.carried import tmpfs_below
+from cw_snapshot.snapshot.files.changes_format import SET_ID
 from cw_snapshot.snapshot.files.kinds import Kind, kind_of
 from cw_snapshot.snapshot.files.place_evidence import Need, Place
 from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, is_volatile, leading
@@ -27,12 +28,13 @@ from cw_snapshot.snapshot.files.rules import Act, FileNow, FilePolicy, decide
 from cw_snapshot.snapshot.files.survey import observe, outputs_of
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.roots import Root
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.tree import Tree, root_folder
 from cw_snapshot.snapshot.kernel.trusted_paths import (
     ForeignLinkError,
     look,
 )
+from cw_snapshot.snapshot.runtimes import finding
 
 NOT_RESTORABLE = "not-restorable"
 """Code of the findings for which `take --stop` leaves the job alive."""
@@ -127,16 +129,27 @@ def _about_file(
         yield "written-in-place", f"{record.path}, {record.size} bytes"
 
 
+def about_changed(held: Sequence[FileRecord]) -> list[Finding]:
+    """Warnings about open files that come with a container's changes. criu insists on their modes."""
+    what, fix = (
+        _WARNINGS[NOT_RESTORABLE][0],
+        "put the file into the image, or clear the bit with `chmod ug-s`",
+    )
+    lines = [f"{r.path}: it would lose its setuid or setgid bit" for r in leading(held) if r.mode & SET_ID]
+    return [Finding(NOT_RESTORABLE, Severity.WARNING, what, line, fix) for line in lines]
+
+
 def about_machine(criu: Criu) -> list[Finding]:
     """Why this command could not restore its own snapshot. Warnings: another node may be able to."""
     found = platform_facts.differences(platform_facts.facts(criu), criu)
-    return [replace(finding, severity=Severity.WARNING) for finding in found]
+    return [replace(one, severity=Severity.WARNING) for one in found]
 
 
 def foreseen(tree: Tree, *, goes_on: bool) -> list[Finding]:
     """The :func:`findings` that a take would have, as far as /proc shows them. Nothing is stopped."""
     files, places = list[FileRecord](), list[Place]()
-    root, facts = root_folder(tree.root.pid), describe.root_facts(tree.root)
+    container, facts = finding.of_pid(tree.root.pid), describe.root_facts(tree.root)
+    root = ContainerRoot(tree.root.pid, container.upper) if container else root_folder(tree.root.pid)
     for member in tree.living:
         with suppress(procfs.ProcessGoneError, OSError):
             files += _open_files(member.pid, facts.began if goes_on else math.inf)
@@ -147,6 +160,12 @@ def foreseen(tree: Tree, *, goes_on: bool) -> list[Finding]:
     files = _as_carried(files, file_evidence.carried_later(files))
     places = [*place_evidence.temporary(facts.tmpdir, root, facts.began, facts.uid), *places]
     places = place_evidence.read(places, root, facts.began, files)
+    if isinstance(root, ContainerRoot):
+        own = areas.of_container(root)
+        files, places = (
+            [r for r in files if not own.cover(r.path)],
+            [p for p in places if not own.cover(p.path)],
+        )
     found = findings(files, places, root, outputs_of(facts.stdio), goes_on=goes_on)
     return [f for f in found if f.code != NOT_RESTORABLE]  # a running job keeps changing
 

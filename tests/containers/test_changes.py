@@ -1,0 +1,190 @@
+"""What a container has written, copied from one real container to another. No criu is involved."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.snapshot.files import changes_take
+from cw_snapshot.snapshot.files.carried import CarriedBytes
+from cw_snapshot.snapshot.files.changes_restore import ContainerUnfitError, RestoredChanges
+from cw_snapshot.snapshot.files.changes_take import ChangesNotCarriedError, TakenChanges
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.rules import Act, FilePolicy
+from cw_snapshot.snapshot.files.survey import decide_all
+from cw_snapshot.snapshot.findings import refusals
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot
+from cw_snapshot.snapshot.kernel.trusted_paths import ForeignLinkError, look, resolve
+from cw_snapshot.snapshot.runtimes import finding
+from tests.containers.runtimes import Box, Bubblewrap, Podman, Runtime
+
+pytestmark = pytest.mark.root
+
+EVERY_KIND = r"""
+mkdir -p /opt/a/b; cd /opt/a; echo one > b/file; ln b/file hard; ln b/file z; : > empty; mkfifo -m 640 fifo
+ln -s /etc/shadow absolute; ln -s ../../../../nowhere relative; chown -h 7:8 absolute fifo b b/file
+echo odd > "$(printf 'new\nline\377')"; truncate -s 9M sparse; echo end >> sparse; chmod 2550 b
+touch -d @-5 empty; head -c 70001 /dev/urandom > /dev/shm/m; ln /dev/shm/m /dev/shm/n; echo t > /mnt/t
+echo more >> /etc/profile; chmod 600 /etc/issue; rm /etc/issue.net; rm -r /etc/skel
+rm -r /etc/apt; mkdir -p /etc/apt/apt.conf.d; mv /etc/pam.d /etc/moved
+rm /etc/shells; mkdir /etc/shells; rm -r /etc/security; echo file > /etc/security
+"""
+LISTING = r"""
+set -- /opt /etc /dev/shm /mnt -mindepth 1 ! -name 'host*' ! -name resolv.conf ! -name mtab
+{ find "$@" -printf '%p %y %m %U:%G %T@ %l\n'; find "$@" -type f -printf '%p %n\n' -exec cksum {} +
+} | sort | cat -v
+"""
+
+
+@pytest.fixture(scope="module")
+def podman() -> Iterator[Podman]:
+    with Podman() as made:
+        yield made
+
+
+def start(runtime: Runtime, script: str = "", **options: object) -> Box:
+    box = runtime.run(["sh", "-ec", f"{script}\necho ready; exec sleep infinity"], **options)
+    box.await_log("ready")
+    return box
+
+
+def sh(box: Box, script: str) -> str:
+    return box.exec("sh", "-ec", script)
+
+
+def root_of(box: Box) -> ContainerRoot:
+    return ContainerRoot(box.pid, finding.of_pid(box.pid).upper)
+
+
+@dataclass
+class Stored:
+    metadata: dict
+    streams: dict[str, CarriedBytes]
+
+    def pour(self, record: FileRecord, fd: int) -> None:
+        os.ftruncate(fd, self.streams[record.carried].size)
+        for offset, data in self.streams[record.carried].parts:
+            os.pwrite(fd, data, offset)
+
+    def into(self, box: Box, policy: FilePolicy = FilePolicy.REFUSE) -> RestoredChanges:
+        changes = RestoredChanges(self.metadata, root_of(box), policy)
+        changes.plan()
+        changes.write(self.pour, "tag", [])
+        return changes
+
+
+def take(box: Box, meanwhile: Callable[[], object] = str, mapped: tuple[str, ...] = ()) -> Stored:
+    time.sleep(0.05)  # younger files are never read ahead
+    changes = TakenChanges(root_of(box))
+    changes.read_ahead(mapped)
+    meanwhile()
+    changes.wait(lambda: timedelta.max)
+    changes.close()
+    streams = changes.streams()
+    return Stored(json.loads(json.dumps(changes.metadata([]))), streams)
+
+
+def test_every_kind_of_change_comes_back(podman: Podman) -> None:
+    old, new = (start(podman, script, options=["--tmpfs=/mnt"]) for script in (EVERY_KIND, ""))
+    name, stored = sh(new, "cat /etc/hostname"), take(old)
+    assert stored.metadata["changes"]["bytes"] < 1 << 20
+    stored.into(new).end(went=True)
+    assert sh(new, LISTING) == sh(old, LISTING)
+    assert sh(new, "cat /etc/hostname") == name
+    third = start(podman, options=["--tmpfs=/mnt"])
+    take(new).into(third).end(went=True)
+    assert sh(third, LISTING) == sh(old, LISTING)
+
+
+def test_the_pause_reads_only_what_may_have_changed(podman: Podman, monkeypatch: pytest.MonkeyPatch) -> None:
+    old = start(podman, "cd /opt; for f in same edited gone mapped /dev/shm/memory; do echo 1 > $f; done")
+    read, real = [], CarriedBytes.read
+
+    def counted(path: Path, size: int, **more: object) -> CarriedBytes:
+        read.append(path.readlink().name)
+        return real(path, size, **more)
+
+    def meanwhile() -> None:
+        sh(old, "cd /opt; touch -r edited new; echo 2 > edited; touch -r new edited; rm gone")
+        monkeypatch.setattr(CarriedBytes, "read", counted)
+
+    stored, listing = take(old, meanwhile, ("/opt/mapped",)), sh(old, LISTING)
+    assert sorted(read) == ["edited", "mapped", "memory", "new"]
+    stored.into(new := start(podman)).end(went=True)
+    assert sh(new, LISTING) == listing
+
+
+def test_limits_and_losses_are_named_beforehand(podman: Podman, monkeypatch: pytest.MonkeyPatch) -> None:
+    box = start(podman, "mkdir /opt/m; cd /opt/m; touch $(seq 99); chmod 4755 1; head -c 3M /dev/zero > /big")
+    (loss,) = TakenChanges(root_of(box)).preflight()
+    assert loss.evidence == "/opt/m/1: it loses its setuid or setgid bit"
+    take(box).into(new := start(podman)).end(went=True)
+    assert look("/opt/m/1", root_of(new)).st_mode == 0o100755
+    for limit, value, where in (("MOST_ENTRIES", 80, "/opt/m"), ("MOST_BYTES", 2 << 20, "/big")):
+        with monkeypatch.context() as patch:
+            patch.setattr(changes_take, limit, value)
+            (refusal,) = refusals(TakenChanges(root_of(box)).preflight())
+            assert refusal.evidence.endswith(f"most in {where}")
+            with pytest.raises(ChangesNotCarriedError):
+                take(box, pytest.fail)
+
+
+def test_an_older_snapshot_after_a_failed_restore(podman: Podman) -> None:
+    old = start(podman, "echo 1 > /opt/step")
+    first, listing = take(old), sh(old, LISTING)
+    second = take(old, lambda: sh(old, "echo 2 > /opt/step; mkdir /srv/d; touch /srv/d/f /dev/shm/f"))
+    third = take(old, lambda: sh(old, "rm /etc/issue"))
+    new = start(podman)
+    second.into(new).undo()
+    first.into(new).undo()
+    first.into(new)  # killed
+    first.into(new)
+    assert (sh(new, LISTING), sh(new, "ls /srv")) == (listing, "")
+    third.into(new).undo()
+    with pytest.raises(ContainerUnfitError) as refused:
+        second.into(new)
+    assert refused.value.evidence == ["/etc/issue: a restore that failed has changed it"]
+
+
+def test_later_work_in_the_same_container_is_not_lost(podman: Podman) -> None:
+    box = start(podman, "mkdir /opt/d; echo 1 > /opt/d/last")
+    stored = take(box)
+    sh(box, "echo 22 | tee /opt/d/last /opt/d/later")
+    with pytest.raises(ContainerUnfitError):
+        stored.into(box)
+    stored.into(box, FilePolicy.REWIND).end(went=True)
+    assert sh(box, "cd /opt/d; cat last last.cw-tag later").split() == ["1", "22", "22"]
+
+
+def test_nothing_is_written_into_volumes_or_through_links(podman: Podman, tmp_path: Path) -> None:
+    (tmp_path / "f").write_text("kept")
+    stored = take(start(podman, "cd /opt; mkdir a b; echo new | tee a/f b/f c d"))
+    for options in ({"volumes": {tmp_path: "/opt/a"}}, {"options": ["--read-only"]}):
+        with pytest.raises(ContainerUnfitError):
+            stored.into(start(podman, **options))
+    script = f"cd /opt; ln -s {tmp_path} a; ln -s ../../../mnt b; ln -s /mnt/f c; mkfifo d"
+    new = start(podman, script, volumes={tmp_path: "/mnt"})
+    root, paths = root_of(new), ["/opt/a/f", "/opt/b/f", "/opt/c", "/opt/d", "/proc/1/root/mnt/f"]
+    logs = [
+        FileRecord(0, path, os.O_WRONLY | os.O_APPEND, 0, 0, (tmp_path / "f").stat().st_mode)
+        for path in paths
+    ]
+    assert {d.act for d in decide_all(logs, FilePolicy.REWIND, root=root)} == {Act.REFUSE}
+    assert resolve("/opt/b/f", root) == "/mnt/f"
+    with pytest.raises(ForeignLinkError):
+        resolve("/proc/1/root/mnt", root)
+    stored.into(new).end(went=True)
+    assert sh(new, "cd /opt; cat a/f b/f c d /mnt/*").split() == [*["new"] * 4, "kept"]
+
+
+def test_a_sandbox_is_written_as_its_user(bubblewrap: Bubblewrap) -> None:
+    stored = take(start(bubblewrap, "mkdir /tmp/d; echo 1 | tee /tmp/d/f /dev/shm/f; chmod 500 /tmp/d"))
+    stored.into(new := start(bubblewrap)).end(went=True)
+    assert sh(new, "cat /tmp/d/f /dev/shm/f; stat -c %u /tmp/d/f").split() == ["1", "1", "1000"]

@@ -1,0 +1,108 @@
+"""The stored form of a container's changes, and which mounts they come from."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import fields, replace
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from cw_snapshot.snapshot.files.areas import Areas, mounts_in
+from cw_snapshot.snapshot.files.carried import CarriedBytes
+from cw_snapshot.snapshot.files.changes_format import (
+    ChangesUnreadableError,
+    Entry,
+    Type,
+    decode,
+    encode,
+    streams_of,
+)
+
+GOLDEN = Path(__file__).with_name("changes-1.jsonl").read_bytes()
+AREAS = ["/", "/dev/shm"]
+SUMMARY = {"version": 1, "areas": AREAS, "held": ["/out/b"], "entries": 8, "bytes": 8192, "origin": ""}
+FOUND = [
+    (Entry("/dev/shm/queue", Type.FIFO, 0o600), None),
+    (Entry("/etc", Type.FOLDER, 0o755, mtime_ns=1700000000000000001), None),
+    (Entry("/etc/issue", Type.DELETED), None),
+    (Entry("/out", Type.OPAQUE, 0o2770, 1000, 100), None),
+    (Entry("/out/\udcff\n", Type.FILE, 0o644, size=8195), CarriedBytes([(8192, b"end")], 8195)),
+    (Entry("/out/b", Type.FILE, 0o400, mtime_ns=-5, size=2), CarriedBytes([(0, b"hi")], 2)),
+    (Entry("/out/last", Type.SYMLINK, 0o777, target="../b"), None),
+    (Entry("/out/a", Type.HARDLINK, target="/out/b"), None),
+]
+VALUES = st.recursive(st.none() | st.integers() | st.floats() | st.text("/.a\0"), st.lists, max_leaves=4)
+
+
+def test_the_golden_list() -> None:
+    streams, data = encode(FOUND), bytearray(b"x" * 8192)
+    assert streams["changes/list"].parts == [(0, GOLDEN)]
+    streams["changes/data"].read_into(0, memoryview(data))
+    assert data == b"end".ljust(4096, b"\0") + b"hi".ljust(4096, b"\0")
+    assert [replace(e, extents=()) for e in decode(GOLDEN, AREAS, 8192).values()] == [e for e, _ in FOUND]
+    assert streams_of({"changes": SUMMARY}) == set(streams)
+    with pytest.raises(ChangesUnreadableError, match="version 2"):
+        streams_of({"changes": {"version": 2}})
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        *(
+            {"path": path}
+            for path in ("/out/..", "//x", "x", "/", "/out/last/x", "/out/b", "/no/x", "/\ud800")
+        ),
+        {"mode": 0o4755},
+        {"uid": -1},
+        {"type": "device"},
+        {"type": "hardlink", "target": "/etc/shadow"},
+        {"extents": [[0, 8190, 3]]},
+        {"extents": [[8, 0, 3]]},
+    ],
+)
+def test_bad_entries_are_refused(change: dict) -> None:
+    good = {"path": "/x", "type": "file", "size": 9}
+    decode(GOLDEN + json.dumps(good).encode(), AREAS, 8192)
+    with pytest.raises(ChangesUnreadableError, match="line 9"):
+        decode(GOLDEN + json.dumps(good | change).encode(), AREAS, 8192)
+
+
+@settings(derandomize=True, deadline=None, max_examples=150)
+@given(st.sampled_from([f.name for f in fields(Entry)]), st.sampled_from(list(SUMMARY)), VALUES, st.binary())
+def test_any_input_is_read_or_refused(field: str, key: str, value: object, noise: bytes) -> None:
+    for text in (json.dumps({"path": "/x", "type": "file", field: value}).encode(), noise):
+        with suppress(ChangesUnreadableError):
+            decode(text, AREAS, 0)
+    for summary in (value, SUMMARY | {key: value}):
+        with suppress(ChangesUnreadableError):
+            streams_of({"changes": summary})
+
+
+EMPTY_DIR = "/var/lib/kubelet/pods/u/volumes/kubernetes.io~empty-dir/v"
+
+
+@pytest.mark.parametrize(
+    ("mount", "on_host", "carried", "left_out"),
+    [
+        (r"/ /my\040tmp rw shared:1 - tmpfs", "", ["/my tmp"], []),
+        ("/ /data rw - tmpfs", "/mnt/ram", [], []),
+        ("/ /secret ro - tmpfs", "", [], []),
+        ("/ /sys/firmware rw - tmpfs", "", [], []),
+        ("/ /dev/shm rw - tmpfs", "/dev/shm", [], []),
+        ("/ /dev/shm rw - tmpfs", "/run/containerd/cri/sandboxes/1f/shm", ["/dev/shm"], []),
+        ("/ /dev/shm rw - tmpfs", EMPTY_DIR, ["/dev/shm"], []),
+        ("/ /dev rw - tmpfs", "", ["/dev/shm"], []),
+        ("/ /vault rw - tmpfs", EMPTY_DIR, [], ["/vault"]),
+        (f"{EMPTY_DIR} /tmp rw - ext4", "/", ["/tmp"], []),
+        ("/scratch /tmp rw - ext4", "/", [], []),
+        ("/enroot/image / rw - ext4", "/", [], ["/"]),
+    ],
+)
+def test_which_mounts_are_carried(mount: str, on_host: str, carried: list[str], left_out: list[str]) -> None:
+    host = mounts_in(f"2 1 0:9 / {on_host} rw - any x rw\n".encode()) if on_host else []
+    areas = Areas(mounts_in(f"5 4 0:9 {mount} x rw\n".encode()), host, overlay=False)
+    assert (areas.carried, areas.left_out) == (carried, left_out)
