@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cw_snapshot.snapshot.describe import SCHEMA
+from cw_snapshot.snapshot.describe import CONTAINER_SCHEMA, SCHEMA
 from cw_snapshot.snapshot.files.changes_format import streams_of
 from cw_snapshot.snapshot.metadata_schema import fault_in
 from cw_snapshot.storage.errors import ManifestDamagedError, UnsupportedFormatError
@@ -22,7 +22,7 @@ def open_tree(repository: Repository, ref: ManifestRef, *, index: ChunkIndex | N
     """
     reader = TreeReader(repository, ref, index=index)
     name, schema = manifest_name(ref.digest), str(reader.metadata.get("schema"))
-    if schema != SCHEMA:
+    if schema not in (SCHEMA, CONTAINER_SCHEMA):
         raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
     if fault := fault_in(reader.metadata):
         if fault.unknown:

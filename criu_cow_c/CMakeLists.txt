@@ -1,17 +1,24 @@
 # cw_cow.so does two things inside criu: preloaded it masks private pages, and as a plugin
 # its exit hook makes the shadows. One file at one path, so that both are one instance. It has
 # a folder of its own because criu loads every .so of CRIU_LIBS_DIR.
-add_library(cw_cow MODULE mask_scan.c mask_read.c mask_ranges.c old_kernel.c vmflags.c timers.c links.c netlink_close.c criu_compat.c mptcp.c rlimits.c tty_queues.c plugin.c rewind.c shadow.c inject.c journal.c env.c)
+add_library(cw_cow MODULE mask_scan.c mask_read.c mask_ranges.c old_kernel.c vmflags.c timers.c links.c netlink_close.c criu_compat.c mptcp.c rlimits.c tty_queues.c plugin.c rewind.c shadow.c inject.c journal.c tasks.c env.c)
 set_target_properties(cw_cow PROPERTIES PREFIX "")
 install(TARGETS cw_cow LIBRARY DESTINATION cw_snapshot/native/criu-plugins)
 
 # Preloaded into a restoring criu; not a plugin.
-add_library(cw_adopt MODULE adopt.c adopt_kdat.c)
+add_library(cw_adopt MODULE adopt.c adopt_kdat.c tasks.c)
 set_target_properties(cw_adopt PROPERTIES PREFIX "")
 target_link_libraries(cw_adopt PRIVATE ${CMAKE_DL_LIBS})
 install(TARGETS cw_adopt LIBRARY DESTINATION cw_snapshot/native)
 
-add_executable(cw-init init.c init_options.c io_uring_filter.c others.c safe_open.c tasks.c)
+# For containers: preloaded into the criu that dumps, and into the one that restores, whose only plugin it is.
+add_library(cw_outside MODULE outside.c)
+add_library(cw_inside MODULE inside.c fresh_proc.c)
+set_target_properties(cw_outside cw_inside PROPERTIES PREFIX "")
+install(TARGETS cw_outside LIBRARY DESTINATION cw_snapshot/native)
+install(TARGETS cw_inside LIBRARY DESTINATION cw_snapshot/native/criu-inside)
+
+add_executable(cw-init init.c init_container.c fresh_proc.c init_options.c io_uring_filter.c others.c safe_open.c tasks.c)
 
 # Part of the job and of its snapshots: it must not depend on this machine's libc.
 add_executable(cw-ranks ranks.c)

@@ -8,6 +8,7 @@
  */
 #define _GNU_SOURCE
 #include "sve.h"
+#include "tasks.h"
 
 #include <dlfcn.h>
 #include <errno.h>
@@ -268,7 +269,8 @@ EXPORTED long ptrace(enum __ptrace_request request, ...)
 		return cw_ptrace_pass_on(call);
 	if (request == PTRACE_SETREGSET && ((int)call.address == ADDRESS_KEYS || (int)call.address == ENABLED_KEYS))
 		return hold_back(call);
-	if (request == PTRACE_DETACH && (set_keys(call.tid) || cw_sve_load(atoi(images), (pid_t)call.tid))) {
+	pid_t tid = (pid_t)call.tid;
+	if (request == PTRACE_DETACH && (set_keys(tid) || cw_sve_load(atoi(images), tid, cw_ns_pid(tid)))) {
 		perror("cw-snapshot: can't restore pointer authentication keys or SVE registers");
 		_exit(1);
 	}

@@ -77,7 +77,7 @@ __attribute__((visibility("default"))) long ptrace(enum __ptrace_request request
 	if (request == PTRACE_GETREGSET && threads[tid] == UNSEEN && !cw_dump_accepted() && meet(images, tid))
 		return -1;
 	/* criu ignores a failed detach. If it dies, the take fails and the guard repairs the job. */
-	if (request == PTRACE_DETACH && threads[tid] == SAVED && cw_sve_load(images, tid) && errno != ESRCH)
+	if (request == PTRACE_DETACH && threads[tid] == SAVED && cw_sve_load(images, tid, tid) && errno != ESRCH)
 		_exit(1);
 	return cw_ptrace_pass_on(call);
 }

@@ -15,12 +15,15 @@
  * example. With --until PID it kills the job when that process exits. We are detached, so a scheduler that
  * kills its own descendants or process group would miss us.
  *
+ * With --mounts it restores into a container: see init_container.h.
+ *
  * Written to the ready descriptor, one line each:
  *   init PID          pid of cw-init in the caller's pid namespace
  *   started PID       pid of the job root or of criu, as seen inside
  *   error ERRNO WHAT  instead of started
  */
 #define _GNU_SOURCE
+#include "init_container.h"
 #include "init_options.h"
 #include "io_uring_filter.h"
 #include "others.h"
@@ -125,6 +128,9 @@ static _Noreturn void become_command(const struct options *o, int report)
 	sigprocmask(SIG_SETMASK, &none, NULL);
 	if (open_stdio(o) && (what = "stdin or log"))
 		goto failed;
+	for (int fd = 0; fd < 3; fd++)
+		if (o->stdio[fd] >= 0 && dup2(o->stdio[fd], fd) < 0 && (what = "stdio"))
+			goto failed;
 	if (o->restore) {
 		if (offer_stdio() && (what = "stdio"))
 			goto failed;
@@ -177,11 +183,9 @@ static pid_t start_command(const struct options *o)
 	return pid;
 }
 
-static void write_status(const struct options *o, int status)
+static void write_status(const struct options *o, int code, int signo)
 {
 	char text[160], temp[80];
-	int code = WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
-	int signo = WIFSIGNALED(status) ? WTERMSIG(status) : 0;
 
 	int n = snprintf(text, sizeof(text), "{\"exit_code\": %d, \"signal\": %d, \"ended\": %lld}\n", code, signo,
 			 (long long)time(NULL));
@@ -196,10 +200,34 @@ static void write_status(const struct options *o, int status)
 		renameat(o->status_dir, temp, o->status_dir, o->status_name);
 }
 
+/* The file comes first: a placeholder that exits ends the container, and us. */
+static void report_end(const struct options *o, int status)
+{
+	char text[32];
+	int code = WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
+	int signo = WIFSIGNALED(status) ? WTERMSIG(status) : 0;
+
+	write_status(o, code, signo);
+	snprintf(text, sizeof(text), "exit %d %d", code, signo);
+	cw_tether_send(o, text);
+}
+
+/* A restored root with pid 1 is the init of a namespace below ours. Returns -1 if there is no root. */
+static int signal_root(pid_t root, int signo)
+{
+	pid_t pid = root == 1 ? cw_inner_init() : root;
+
+	return pid ? kill(pid, signo) : -1;
+}
+
 /* Reap until the job root exits; returns its wait status. */
 static int tend(const struct options *o, pid_t command, int signals)
 {
-	struct pollfd wait[] = { { .fd = signals, .events = POLLIN }, { .fd = o->until, .events = POLLIN } };
+	enum { SIGNALS, UNTIL, PLACEHOLDER, TETHER, SOURCES };
+	struct pollfd wait[SOURCES] = { { .fd = signals, .events = POLLIN },
+					{ .fd = o->until, .events = POLLIN },
+					{ .fd = o->placeholder, .events = POLLIN },
+					{ .fd = o->tether, .events = POLLIN | POLLRDHUP } };
 	pid_t root = o->restore ? o->root : command;
 
 	for (;;) {
@@ -208,39 +236,46 @@ static int tend(const struct options *o, pid_t command, int signals)
 		pid_t pid;
 
 		while ((pid = waitpid(-1, &status, WNOHANG | __WALL)) > 0) {
-			if (pid == root)
+			/* An inner init adopts the job's orphans: we have no other child but criu. */
+			if (root == 1 ? pid != command : pid == root)
 				return status;
 			/* criu exited and left no root: the restore has failed. */
-			if (o->restore && pid == command && kill(root, 0))
+			if (o->restore && pid == command && signal_root(root, 0))
 				return status ? status : 125 << 8;
 		}
-		if (poll(wait, 2, -1) < 0)
+		if (poll(wait, SOURCES, -1) < 0)
 			continue;
-		if (wait[1].revents) {
-			wait[1].fd = -1;
-			if (kill(root, SIGKILL)) /* criu has not created it yet: our exit kills everything */
+		int asked = wait[TETHER].revents ? cw_tether_read(o, wait[TETHER].revents & ~POLLIN) : 0;
+		if (asked > 0)
+			signal_root(root, asked);
+		if (asked < 0 || wait[UNTIL].revents || wait[PLACEHOLDER].revents) {
+			wait[UNTIL].fd = wait[PLACEHOLDER].fd = wait[TETHER].fd = -1;
+			if (signal_root(root, SIGKILL)) /* criu has not created it yet: our exit kills everything */
 				_exit(0);
 		}
-		if (wait[0].revents && read(signals, &info, sizeof(info)) == sizeof(info) && info.ssi_signo != SIGCHLD)
-			kill(root, (int)info.ssi_signo);
+		if (wait[SIGNALS].revents && read(signals, &info, sizeof(info)) == sizeof(info) &&
+		    info.ssi_signo != SIGCHLD)
+			signal_root(root, (int)info.ssi_signo);
 	}
 }
 
 /* Log files, the ready pipe and criu's socket belong to the command. If we held them open, their readers
  * would not see it exit. */
-static void close_inherited(const struct options *o)
+static void close_inherited(const struct options *o, int null)
 {
-	int null = open("/dev/null", O_RDWR | O_CLOEXEC);
-
 	for (int fd = 0; null >= 0 && fd < 3; fd++)
 		dup2(null, fd);
-	const int kept[] = { o->status_dir, o->running, o->until };
+	const int kept[] = { o->status_dir, o->running, o->until, o->placeholder, o->tether };
 	int last = 2;
 	for (size_t i = 0; i < sizeof(kept) / sizeof(*kept); i++)
 		last = kept[i] > last ? kept[i] : last;
-	for (int fd = 3; fd < last; fd++)
-		if (fd != kept[0] && fd != kept[1] && fd != kept[2])
+	for (int fd = 3; fd < last; fd++) {
+		int keep = 0;
+		for (size_t i = 0; i < sizeof(kept) / sizeof(*kept); i++)
+			keep |= fd == kept[i];
+		if (!keep)
 			close(fd);
+	}
 	syscall(SYS_close_range, (unsigned)last + 1, ~0u, 0);
 }
 
@@ -256,6 +291,11 @@ static _Noreturn void be_init(const struct options *o)
 	prctl(PR_SET_NAME, "cw-init");
 	if (setsid() < 0)
 		give_up(o, "setsid");
+	/* Our parent knows only our pid in the container, but /proc is still the caller's. */
+	char self[16] = "";
+	if (o->mounts >= 0 && readlink("/proc/self", self, sizeof(self) - 1) > 0)
+		tell(o, "init %s\n", self);
+	cw_tether_send(o, "begin");
 	/* Mounts made on the node later still arrive; ours stay here. */
 	if (mount(NULL, "/", NULL, MS_REC | MS_SLAVE, NULL))
 		give_up(o, "mount propagation");
@@ -265,9 +305,12 @@ static _Noreturn void be_init(const struct options *o)
 		give_up(o, "ns_last_pid");
 
 	pid_t command = start_command(o);
+	int null = open("/dev/null", O_RDWR | O_CLOEXEC);
+	if (o->mounts >= 0 && cw_container_settle(o))
+		give_up(o, "the container's mounts");
 	tell(o, "started %d\n", command);
-	close_inherited(o);
-	write_status(o, tend(o, command, signalfd(-1, &watched, SFD_CLOEXEC)));
+	close_inherited(o, null);
+	report_end(o, tend(o, command, signalfd(-1, &watched, SFD_CLOEXEC)));
 	cw_end_others();
 	_exit(0);
 }
@@ -276,13 +319,16 @@ int main(int argc, char **argv)
 {
 	struct options o = cw_init_options(argc, argv);
 
-	if (unshare(CLONE_NEWPID | CLONE_NEWNS | CLONE_NEWIPC))
+	if (o.mounts >= 0 && cw_container_join(&o))
+		give_up(&o, "the container's namespaces");
+	if (unshare(CLONE_NEWPID | CLONE_NEWNS | (o.mounts < 0 ? CLONE_NEWIPC : 0)))
 		give_up(&o, "unshare");
 	pid_t init = fork();
 	if (init < 0)
 		give_up(&o, "fork");
 	if (!init)
 		be_init(&o);
-	tell(&o, "init %d\n", init);
+	if (o.mounts < 0)
+		tell(&o, "init %d\n", init);
 	return 0;
 }

@@ -25,6 +25,27 @@ static long number(const char *text, const char *option)
 	return value;
 }
 
+/* An inherited descriptor that the command must not get. */
+static int descriptor(const char *text)
+{
+	int fd = (int)number(text, "descriptor");
+
+	if (fcntl(fd, F_SETFD, FD_CLOEXEC)) {
+		fprintf(stderr, "cw-init: descriptor %d: %s\n", fd, strerror(errno));
+		_exit(2);
+	}
+	return fd;
+}
+
+static size_t parse_descriptors(int *fds, size_t room, char *text)
+{
+	size_t count = 0;
+
+	for (char *one = strtok(text, ","); one && count < room; one = strtok(NULL, ","))
+		fds[count++] = descriptor(one);
+	return count;
+}
+
 static void parse_groups(struct options *o, char *text)
 {
 	for (char *one = strtok(text, ","); one; one = strtok(NULL, ",")) {
@@ -66,9 +87,13 @@ struct options cw_init_options(int argc, char **argv)
 		{ "stdout", required_argument, NULL, 'o' }, { "stderr", required_argument, NULL, 'e' },
 		{ "last-pid", required_argument, NULL, 'l' }, { "root", required_argument, NULL, 'R' },
 		{ "until", required_argument, NULL, 'U' }, { "stdin", required_argument, NULL, 'i' },
+		{ "mounts", required_argument, NULL, 'm' }, { "join", required_argument, NULL, 'j' },
+		{ "stdio", required_argument, NULL, 'S' }, { "placeholder", required_argument, NULL, 'p' },
+		{ "tether", required_argument, NULL, 't' },
 		{ NULL, 0, NULL, 0 },
 	};
-	struct options o = { .status_dir = -1, .running = -1, .ready = -1, .until = -1 };
+	struct options o = { .status_dir = -1, .running = -1, .ready = -1, .until = -1,
+			     .mounts = -1, .stdio = { -1, -1, -1 }, .placeholder = -1, .tether = -1 };
 	pid_t until = 0;
 	int c;
 
@@ -91,6 +116,11 @@ struct options cw_init_options(int argc, char **argv)
 		case 'l': o.last_pid = (int)number(optarg, "--last-pid"); break;
 		case 'R': o.root = (pid_t)number(optarg, "--root"); break;
 		case 'U': until = (pid_t)number(optarg, "--until"); break;
+		case 'm': o.mounts = descriptor(optarg); break;
+		case 'j': o.spaces = parse_descriptors(o.space, MAX_SPACES, optarg); break;
+		case 'S': parse_descriptors(o.stdio, 3, optarg); break;
+		case 'p': o.placeholder = descriptor(optarg); break;
+		case 't': o.tether = descriptor(optarg); break;
 		default: _exit(2);
 		}
 	}

@@ -6,6 +6,7 @@
 #include <sys/types.h>
 
 #define MAX_GROUPS 1024
+#define MAX_SPACES 8
 
 struct options {
 	int restore;
@@ -25,6 +26,13 @@ struct options {
 	int last_pid; /* restore: pids at and below are left free for the restored tasks */
 	pid_t root;   /* restore: pid of the job root, from the images */
 	int until;    /* pidfd of the process whose exit kills the job, or -1 */
+	/* A restore into a container; all are descriptors, or -1. */
+	int mounts;	       /* its mount namespace */
+	int space[MAX_SPACES]; /* its other namespaces */
+	size_t spaces;
+	int stdio[3];	 /* the placeholder's */
+	int placeholder; /* a pidfd, like `until` */
+	int tether;
 	char **command;
 };
 

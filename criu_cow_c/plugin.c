@@ -26,16 +26,7 @@
 #include <stdio.h>
 #include <unistd.h>
 
-/* criu/include/criu-plugin.h, plugin interface 0.2.0. hooks[] is left empty and
- * max_hooks 0, which every criu since 4.0 accepts. */
 enum { STAGE_DUMP = 0 };
-struct plugin_desc {
-	const char *name;
-	int (*init)(int stage);
-	void (*exit)(int stage, int ret);
-	unsigned int version, max_hooks;
-	void *hooks[16];
-};
 
 static struct cw_journal journal;
 static int hold_fd = -1;
@@ -105,10 +96,10 @@ static void plugin_exit(int stage, int ret)
 	cw_journal_unmap(&journal);
 }
 
-__attribute__((visibility("default"))) struct plugin_desc CR_PLUGIN_DESC = {
+__attribute__((visibility("default"))) struct cw_plugin CR_PLUGIN_DESC = {
 	.name = "cw_cow",
 	.init = plugin_init,
 	.exit = plugin_exit,
-	.version = (0 << 16) + (2 << 8) + 0,
+	.version = CW_PLUGIN_VERSION,
 	.max_hooks = 0,
 };

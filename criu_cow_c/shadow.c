@@ -2,6 +2,7 @@
 #include "shadow.h"
 
 #include "inject.h"
+#include "tasks.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -238,6 +239,24 @@ static void end_middle(struct work *w)
 		fail(e, CW_STEP_REAP, err ? -err : ECHILD);
 }
 
+/* A job that is pid 1 of its container adopts the shadows, and may never wait for them. Let it reap those of
+ * earlier takes, so that zombies don't pile up. */
+static void reap_old_shadows(const struct cw_journal_entry *e)
+{
+	FILE *children = fopen("/proc/1/task/1/children", "re");
+	struct cw_stat stat;
+	pid_t child;
+
+	if (!children)
+		return;
+	while (fscanf(children, "%d", &child) == 1) {
+		struct cw_call reap = { .pid = 1, .nr = SYS_wait4, .arg = { (uint64_t)child, 0, __WALL | WNOHANG } };
+		if (!cw_stat(child, &stat) && stat.state == 'Z' && !strcmp(stat.comm, "cw-shadow"))
+			cw_call_run(&reap, &e->regs, e->stub_addr);
+	}
+	fclose(children);
+}
+
 unsigned cw_shadows_make(struct cw_journal *j)
 {
 	unsigned n = j->head->count < j->room ? j->head->count : (unsigned)j->room;
@@ -263,6 +282,8 @@ unsigned cw_shadows_make(struct cw_journal *j)
 			int err = prepare(w->e);
 			if (err)
 				fail(w->e, CW_STEP_PREPARE, err);
+			else if (w->e->pid == 1)
+				reap_old_shadows(w->e);
 		}
 
 	FOR_EACH (w)

@@ -114,10 +114,10 @@ static inline long cw_sve_set(pid_t tid, struct cw_sve *sve)
 }
 
 /* Give a traced thread what was saved for it, if anything. Returns 0, or -1 with errno. */
-static inline long cw_sve_load(int folder, pid_t tid)
+static inline long cw_sve_load(int folder, pid_t tid, pid_t ns_tid)
 {
 	struct cw_sve sve;
-	int found = cw_sve_read(folder, tid, &sve);
+	int found = cw_sve_read(folder, ns_tid, &sve);
 
 	return found > 0 ? cw_sve_set(tid, &sve) : found;
 }

@@ -1,7 +1,8 @@
 """Containers: whether we run in one, and whether a job's mount namespace is safe to run criu in.
 
-criu runs as root in the mount namespace of the job, so that namespace's mounts decide what root executes. We
-enter a namespace only if changing it requires root and it shows our own programs.
+For a job of the host, criu runs as root in the job's mount namespace, whose mounts decide what root executes.
+We enter one only if changing it requires root and it shows our own programs. For a container's job, criu
+stays outside (docs/internals/containers.md).
 """
 
 from __future__ import annotations
@@ -110,6 +111,9 @@ class Namespace:
         """The path by which our children open it."""
         return PROC / str(os.getpid()) / "fd" / str(self._fd)
 
+    def fileno(self) -> int:
+        return self._fd
+
     def has(self, pid: int) -> bool:
         """Whether a process is in it now."""
         return os.fstat(self._fd).st_ino == procfs.namespace(pid, self.kind)
@@ -148,6 +152,12 @@ class MountNamespace(Namespace):
                 return self._difference(opened)
         except OSError as error:
             return f"its mount namespace can't be examined (needs CAP_SYS_ADMIN, CAP_SYS_CHROOT): {error}"
+
+    def is_root_of(self, pid: int) -> bool:
+        """Whether the namespace's root folder is a process's, too."""
+        with ExitStack() as opened, ThreadPoolExecutor(1) as thread:
+            root, _ = thread.submit(self._open_inside, opened).result()
+            return os.path.samestat(os.fstat(root), (PROC / str(pid) / "root").stat())
 
     def _difference(self, opened: ExitStack) -> str | None:
         owner = _kept(opened, fcntl.ioctl(self._fd, _NS_GET_USERNS))

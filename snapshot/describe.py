@@ -22,6 +22,8 @@ from cw_snapshot.snapshot.kernel.tree import Member, Tree
 from cw_snapshot.snapshot.memory.families import Family
 
 SCHEMA = "cw-snapshot/tree/1"
+CONTAINER_SCHEMA = "cw-snapshot/tree/2"
+"""The same with `container`. Releases that would restore such a tree on the host don't know it."""
 BEGAN = "CW_JOB_BEGAN"
 """Environment variable of a restored job's cw-init. It holds :attr:`RootFacts.began`, which /proc no longer
 shows."""

@@ -78,7 +78,9 @@ class DumpSession:
                 log=folder / "dump.log",
             )
             started(session.pid)
-            session.request("DUMP", dump_options(root, images_fd, log_level=log_level))
+            options = dump_options(root, images_fd, log_level=log_level)
+            way.adapt(options)
+            session.request("DUMP", options)
             on_error.pop_all()
         return cls(session, hold)
 

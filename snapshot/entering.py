@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import containers
+from cw_snapshot.snapshot import confinement, container_stdio, containers
 from cw_snapshot.snapshot.containers import MountNamespace, Namespace, UserNamespace
-from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.criu.binary import Criu, rpc
+from cw_snapshot.snapshot.describe import CONTAINER_SCHEMA
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.native import tool
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.native import outside_library, tool
+from cw_snapshot.snapshot.network import spaces
+from cw_snapshot.snapshot.preflight import container_findings
 from cw_snapshot.snapshot.preflight.rules import PreflightRefusedError
+from cw_snapshot.snapshot.runtimes import finding
+from cw_snapshot.snapshot.runtimes.container import Container
 
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 _NSENTER = {"pid": "--pid", "net": "--net", "mnt": "--mount"}
+_OF_CONTAINERS = ("pid", "net", "uts", "ipc", "cgroup")
 
 
 class NamespaceChangedError(CwError):
@@ -44,6 +53,13 @@ class Entrance:
         """Only what criu needs: it would read HOME and CRIU_CONFIG_FILE."""
         return {"PATH": _PATH, "XDG_RUNTIME_DIR": str(runtime_dir)}
 
+    def adapt(self, options: Any) -> None:
+        """Complete the options of the dump."""
+
+    def metadata(self, folder: Path) -> dict[str, Any]:
+        """What the tree's metadata says about its place. `folder` has criu's images."""
+        return {}
+
     def confirm(self) -> None:
         """Call it when criu has frozen the tree: next, criu enters any namespace of the root that is not its
         own and runs tar and ip for it. It refuses a user namespace below the root itself (criu/namespaces.c).
@@ -52,6 +68,62 @@ class Entrance:
         """
         if left := [n.kind for n in self.namespaces if not n.has(self.root)]:
             raise NamespaceChangedError(pid=self.root, kinds=", ".join(left))
+
+
+@dataclass(frozen=True, slots=True)
+class ContainerEntrance(Entrance):
+    """criu joins a container's namespaces, but keeps our files and user namespace (criu_cow_c/outside.c)."""
+
+    ns_root: int
+    container: Container
+    stdio: container_stdio.Stdio
+    interfaces: dict[str, list[str]]
+
+    def command(self, criu: Criu, preload: Path | None) -> list[str]:
+        options = [f"--{n.kind}={n.path}" for n in self.namespaces if n.kind in _OF_CONTAINERS]
+        return [
+            *(tool("nsenter", _PATH), *options, "--"),
+            *(tool("unshare", _PATH), "--mount-proc", "--"),
+            *criu.command("swrk", preload=f"{outside_library()}:{preload or ''}"),
+        ]
+
+    def environment(self, runtime_dir: Path) -> dict[str, str]:
+        return Entrance.environment(self, runtime_dir) | {"CW_OUTSIDE": str(self.ns_root)}
+
+    def adapt(self, options: Any) -> None:
+        options.external.extend(self.stdio.external)
+        options.manage_cgroups = True
+        options.manage_cgroups_mode = rpc().IGNORE
+
+    def metadata(self, folder: Path) -> dict[str, Any]:
+        ours = {
+            "interfaces": self.interfaces,
+            "stdio": self.stdio.streams,
+            "needs": confinement.needs(folder),
+        }
+        return {"schema": CONTAINER_SCHEMA, "container": self.container.to_json() | ours}
+
+
+def container_of(root: int) -> Container | None:
+    """The container of a tree. None also if /proc doesn't show its root folder: preflight says why."""
+    return finding.of_pid(root) if os.access(procfs.PROC / str(root) / "root", os.F_OK) else None
+
+
+def way_into(tree: Tree, container: Container | None) -> Entrance:
+    """Like :func:`entrance`, for a tree that may be in a container."""
+    root = tree.root
+    if container is None:
+        return entrance(root.pid)
+    try:
+        held = tuple(Namespace(root.pid, kind) for kind in (*_OF_CONTAINERS, "mnt", "user"))
+        if obstacles := container_findings.obstacles(root.pid):
+            raise PreflightRefusedError(obstacles)
+    except (FileNotFoundError, ProcessLookupError) as error:
+        raise procfs.ProcessGoneError(pid=root.pid) from error
+    with spaces.network_of(root.pid):
+        interfaces = spaces.addresses()
+    stdio = container_stdio.survey(tree, container.init)
+    return ContainerEntrance(root.pid, held, root.ns_pid, container, stdio, interfaces)
 
 
 def entrance(root: int) -> Entrance:

@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.criu.options import NO_BREAKPOINTS
 from cw_snapshot.snapshot.criu.session import CriuSession, RestoringCriuDiedError
 from cw_snapshot.snapshot.kernel import procfs, tree, trusted_paths
 from cw_snapshot.snapshot.kernel.architecture import ARM
-from cw_snapshot.snapshot.native import adoption_library, program
+from cw_snapshot.snapshot.native import adoption_library, inside_library, program
 
 OFFERED_STDIO = 100
 """Descriptors 100-102 of a restorer are stdin, stdout and stderr for criu's inherit_fd."""
@@ -176,6 +176,7 @@ def start_restorer(
     last_pid: int,
     until: int | None = None,
     steps: int | None = None,
+    container: Mapping[str, Sequence[int]] | None = None,
 ) -> tuple[Launched, CriuSession, int]:
     """Start a cw-init whose command is criu, which waits for the request to restore a tree as its sibling.
 
@@ -183,6 +184,7 @@ def start_restorer(
     :param last_pid: criu and its helpers take the pids after this one.
     :param until: as in :func:`launch_job`.
     :param steps: descriptor of the table by which the tasks adopt memory.
+    :param container: descriptors of the container to restore into, by cw-init's options.
     :returns: last of the three, criu's descriptor of `folder`.
     """
     root = images.tasks(folder)[0].ns_pid
@@ -191,7 +193,7 @@ def start_restorer(
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     told, fds = {**_CRIU_ENVIRONMENT, **environment}, [theirs.fileno(), images_fd]
     try:
-        preload = None
+        preload: Path | str | None = None
         if ARM:  # criu_cow_c/sve.h
             preload = adoption_library()
             told["CW_IMAGES"] = str(images_fd)
@@ -199,6 +201,12 @@ def start_restorer(
             preload = adoption_library()
             told |= {"CW_ADOPT": str(steps), "CW_ADOPT_KDAT": str(folder.parent)}
             fds.append(steps)
+        if container:
+            preload = f"{inside_library()}:{preload or ''}"
+            told["CRIU_LIBS_DIR"] = str(inside_library().parent)
+            for option, given in container.items():
+                options.append(f"--{option}={','.join(map(str, given))}")
+                fds += given
         command = criu.command("swrk", str(theirs.fileno()), preload=preload)
         session = CriuSession(
             ours, what="restore the job", log=folder / "restore.log", death=RestoringCriuDiedError

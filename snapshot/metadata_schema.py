@@ -12,7 +12,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import MISSING, dataclass, fields
 from typing import Any
 
-from cw_snapshot.snapshot.describe import SCHEMA
+from cw_snapshot.snapshot.container_stdio import NULL
+from cw_snapshot.snapshot.describe import CONTAINER_SCHEMA, SCHEMA
 from cw_snapshot.snapshot.files.place_evidence import Need
 from cw_snapshot.snapshot.files.records import FileRecord
 
@@ -73,7 +74,7 @@ _PLACE: dict[str, Shape] = {
 _FILE |= {"path": _path, "size": _number, "mtime_ns": _time, "uid?": _id, "gid?": _id, "mode": _id}
 
 _TREE: Shape = {
-    "schema": lambda found: found == SCHEMA,
+    "schema": lambda found: found in (SCHEMA, CONTAINER_SCHEMA),
     "platform": {"machine": _text, "kernel": _text, "criu": _version, "instructions": [_text], "*": _text},
     "root": _number,
     "uids?": [_id],
@@ -94,6 +95,15 @@ _TREE: Shape = {
     "places?": [_PLACE],
     "sockets": [{"kind": _text, "state": _text, "local": _text, "remote": _text}],
     "stdio": dict.fromkeys(("0?", "1?", "2?"), _text),
+    "container?": {
+        **dict.fromkeys(("runtime", "id", "name", "image", "image_digest", "pod", "namespace"), _text),
+        "uid": _id,
+        "volumes": [{"source": _text, "destination": _text, "*": lambda _: True}],
+        "interfaces": {"*": [_text]},
+        "stdio": {"*": lambda found: type(found) is int and 0 <= found <= NULL},
+        "needs": {"uids": [_id], "gids": [_id], "capabilities": _number},
+        "*": lambda _: True,
+    },
     "gpu?": {
         "processes": [{"pid": _number, "thread": _number}],
         "gpus": [{"uuid": _text, "name": _text, "total": _number}],
@@ -116,6 +126,8 @@ def fault_in(metadata: Mapping[str, Any]) -> Fault | None:
     """What is wrong with a tree's metadata, if anything is. Its schema must be known already."""
     if fault := _fault(dict(metadata), _TREE, "its tree"):
         return fault
+    if ("container" in metadata) != (metadata["schema"] == CONTAINER_SCHEMA):
+        return Fault("its tree's schema and container contradict each other")
     if not metadata["processes"]:
         return Fault("its tree has no processes")
     return None

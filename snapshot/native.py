@@ -43,6 +43,16 @@ def adoption_library() -> Path:
     return native_dir() / "cw_adopt.so"
 
 
+def outside_library() -> Path:
+    """The library that is preloaded into a criu which dumps a container's tree."""
+    return native_dir() / "cw_outside.so"
+
+
+def inside_library() -> Path:
+    """The library that leads a restoring criu into a container: preloaded, and its only plugin."""
+    return native_dir() / "criu-inside" / "cw_inside.so"
+
+
 def net_plugin() -> Path:
     """The NCCL net plugin that survives dead links."""
     return native_dir() / "libnccl-net-cwsnap.so"

@@ -24,29 +24,25 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import mended_images, platform_facts, privileges, skeleton
+from cw_snapshot.snapshot import platform_facts, privileges, skeleton
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.criu.options import restore_options
 from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.describe import BEGAN
-from cw_snapshot.snapshot.files import ghosts, place_evidence, place_restore
-from cw_snapshot.snapshot.files.opened import OpenedFiles
-from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.restore import PourFile, apply, edit_images
+from cw_snapshot.snapshot.files.restore import PourFile
 from cw_snapshot.snapshot.files.rules import Decision, FilePolicy
 from cw_snapshot.snapshot.files.sink import FileSink
-from cw_snapshot.snapshot.files.survey import decide_all, outputs_of, refuse_if_needed
 from cw_snapshot.snapshot.findings import Finding, refusals, together
 from cw_snapshot.snapshot.guard import Guard
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.landing import landing_of
 from cw_snapshot.snapshot.launch import (
     OFFERED_STDIO,
     Launched,
     end_tree,
     host_pid,
-    start_restorer,
     stopped_tree,
     wait_gone,
 )
@@ -59,6 +55,7 @@ from cw_snapshot.snapshot.network import lock as network_lock
 from cw_snapshot.snapshot.network.addresses import AddressMap, rewrite
 from cw_snapshot.snapshot.phases import RestoreLimits
 from cw_snapshot.snapshot.placeholder import Placeholder
+from cw_snapshot.snapshot.restored_files import RestoredFiles
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _NOWHERE = Path(os.devnull)
@@ -73,6 +70,11 @@ class RestoreRefusedError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+def _refuse(findings: Sequence[Finding]) -> None:
+    if bad := refusals(findings):
+        raise RestoreRefusedError(evidence=[str(f) for f in together(bad)])
+
+
 class NodeRestore:
     """One restore of one tree.
 
@@ -85,6 +87,7 @@ class NodeRestore:
     :param user: as in :func:`privileges.owner_of`.
     :param number: of the tree in its job.
     :param trust: grant whatever uids, capabilities and modes the snapshot asks for.
+    :param into: the new container, for a tree that ran in one.
     :param table: the nftables table that locks the sockets, if it must outlive criu.
 
     `name`, `log`, `status` and `limits` may be left out for a plan only.
@@ -109,9 +112,9 @@ class NodeRestore:
         table: str = "",
         into: Placeholder | None = None,
     ) -> None:
+        self._landing = landing_of(metadata, into)
         self._describe(metadata)
         self._table = table
-        self._into = into
         self._until = until
         self._user = user
         self._trust = trust
@@ -131,7 +134,6 @@ class NodeRestore:
         self._locked = False
         self._status = status
         self._image_sinks: list[FileSink] = []
-        self._ghosts: list[Path] = []
         self._sinks: dict[int, ProcessSink] = {}
         self._staging: Staging | None = None
         self._images_fd = -1
@@ -143,10 +145,7 @@ class NodeRestore:
 
     def _describe(self, metadata: Mapping[str, Any]) -> None:
         self._metadata = metadata
-        self._files = [FileRecord.from_json(record) for record in metadata["files"]]
-        self._decisions: list[Decision] = []
-        self._places = place_evidence.of_metadata(metadata)
-        self._place_decisions: list[Decision] = []
+        self._files = RestoredFiles(metadata, self._landing.root)
 
     @property
     def images(self) -> Path:
@@ -172,25 +171,15 @@ class NodeRestore:
         self, policy: FilePolicy, redirect_to: Path | None = None
     ) -> tuple[list[Finding], list[Decision]]:
         """Return the plan, or raise :class:`RestoreRefusedError` / `FilesDifferError`. Nothing is changed."""
+        _refuse(self._landing.findings())
         findings = platform_facts.differences(self._metadata["platform"], self._criu)
-        # The job shares the same things with us as at the take; its network is always ours.
         sockets = [{**s, "local": self._addresses.source_text(s["local"])} for s in self._metadata["sockets"]]
-        findings += listening.findings(sockets)
-        if bad := refusals(findings):
-            raise RestoreRefusedError(evidence=[str(f) for f in together(bad)])
-        self._decisions = decide_all(
-            self._files,
-            policy,
-            redirect_to=redirect_to,
-            own_log=str(self._output),
-            outputs=outputs_of(self._metadata["stdio"]),
-        )
-        self._place_decisions = place_restore.decide_all(self._places)
-        decisions = [*self._decisions, *self._place_decisions]
-        refuse_if_needed(decisions)
-        made = [d.record for d in self._decisions if d.creates and not d.record.our_launcher]
-        self._need_trust(privileges.of_plan(self._metadata, made, self.owner))
-        return findings, decisions
+        with self._landing.network():
+            findings += listening.findings(sockets)
+        _refuse(findings)
+        decisions = self._files.plan(policy, redirect_to, str(self._output))
+        self._need_trust(self._landing.plan_needs_trust(self._metadata, self._files.made, self.owner))
+        return findings + self._files.findings, decisions
 
     def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
         """Sinks for the streams that are criu's images; `streams` gives their sizes."""
@@ -221,7 +210,7 @@ class NodeRestore:
     def family_sinks(self, streams: Mapping[str, int]) -> Iterator[dict[str, StagedFamily]]:
         """After :meth:`prepare`, start criu and stage families that :meth:`image_sinks` was not given."""
         made = {n: StagedFamily(self.images, n, file.write) for n, file in self.image_sinks(streams).items()}
-        if not windows.obstacle(self._criu):
+        if self._landing.stages and not windows.obstacle(self._criu):
             self._staging = Staging([w for family in made.values() for w in family.windows], self._criu)
             self._launch(skeleton.pid_floor)
             for family in made.values():
@@ -232,7 +221,7 @@ class NodeRestore:
 
     def _launch(self, floor: Callable[[set[int], int], int]) -> CriuSession:
         assert self._guard is not None, "image_sinks() comes first"
-        self.launched, self._session, self._images_fd = start_restorer(
+        self.launched, self._session, self._images_fd = self._landing.start_restorer(
             self._criu,
             self.images,
             environment={BEGAN: str(self._metadata.get("began", ""))},
@@ -257,34 +246,23 @@ class NodeRestore:
     def prepare(self, pour: PourFile, redirect_to: Path | None, tag: str) -> None:
         """Repair the job's files and adapt the images to them."""
         self._close_sinks()
-        self._need_trust(privileges.of_images(self.images, self.owner))
-        ghosts.set_apart(self.images, self._number)
-        self._ghosts = ghosts.names(self.images)
-        ghosts.remove(self._ghosts)  # left by a killed restore
-        place_restore.make(self._places, self._place_decisions, self.notes)
-        edits = apply(
-            self._decisions,
-            pour=pour,
-            redirect_to=redirect_to,
-            tag=tag,
-            notes=self.notes,
-            own=self._status.parent,
-        )
-        edit_images(self.images, edits)
-        self.notes += mended_images.before_restore(self.images)
-        place_restore.forget_modes(self.images)
+        self._need_trust(self._landing.images_need_trust(self.images, self.owner))
+        _refuse(self._landing.confine(self.images, self._limits.go))
+        own = self._status.parent
+        self._files.prepare(self.images, pour, tag=tag, tree=self._number, own=own, notes=self.notes)
         skeleton.forget_death_signal(self.images)
         skeleton.come_back_stopped(self.images)
         rewrite(self.images, self._addresses)
 
     def skeleton(self) -> None:
         """Let criu rebuild the tree and hold it at post-restore."""
-        opened = OpenedFiles(self.images, self._files)
-        pipes = skeleton.pipes_to_log(self.images, self._metadata["stdio"])
-        self.uses_log = any(pipes.values())
+        opened = self._files.opened(self.images)
+        pipes = self._landing.adapt(self.images, self._metadata["stdio"])
+        self.uses_log = self._landing.logs and any(pipes.values())
         skeleton.list_pages_of_all(self.images)
-        self._lock()
         session = self._session or self._launch(skeleton.pid_floor)
+        with self._landing.network():  # after the launch: the guard looks for the lock where cw-init is
+            self._lock()
         assert self.launched is not None
         if self.launched.command in skeleton.used_pids(self.images):
             raise skeleton.PidTakenError(pid=self.launched.command)
@@ -298,6 +276,7 @@ class NodeRestore:
         session.wait_warm(self._limits.skeleton)
         session.request("RESTORE", options)
         try:
+            self._landing.admit(session, self.launched, self._limits.skeleton)
             session.until("post-restore", self._limits.skeleton)
         finally:
             if self._staging:  # criu only knows that a task exited
@@ -306,6 +285,7 @@ class NodeRestore:
         self._pids = {m.ns_pid: m.pid for m in restored.members}
         skeleton.refuse_strays(layouts, self._pids)
         opened.check(self._pids)
+        self._landing.rebuilt(self.launched.init, restored.root.pid)
         for pid, layout in layouts.items():
             self._sinks[pid] = ProcessSink(self._pids[pid], *layout)
         if self._staging:
@@ -327,7 +307,8 @@ class NodeRestore:
         if self._table:
             network_lock.release(self._table)
         else:
-            network_lock.unlock(self.images)
+            with self._landing.network():
+                network_lock.unlock(self.images)
         self._locked = False
 
     def sinks(self) -> dict[str, ProcessSink]:
@@ -343,6 +324,8 @@ class NodeRestore:
         """Let criu finish. The tasks stay stopped, and the sockets locked by `table`."""
         assert self._session is not None and self.launched is not None
         self._close_sinks()
+        if self._locked and not self._table:
+            self.unlock()
         self._session.answer(True)
         self._session.finish(self._limits.go)
         return stopped_tree(self.launched, images.tasks(self.images)[0].ns_pid, self._limits.go)
@@ -371,6 +354,7 @@ class NodeRestore:
         """Remove the work files; the job is not touched. Until then the guard would kill it."""
         if self._went and self._guard is not None:
             self._guard.went()
+        self._files.end(went=self._went)
         if self._session is not None:
             self._session.close()
             self._session = None
@@ -396,5 +380,5 @@ class NodeRestore:
         if self._locked:
             with suppress(network_lock.NetworkLockFailedError):
                 self.unlock()
-        ghosts.remove(self._ghosts)
+        self._files.abort()
         self.end()

@@ -29,12 +29,13 @@ from cw_snapshot.snapshot.cost.predict import JobFacts
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.dump_session import DumpSession
-from cw_snapshot.snapshot.entering import Entrance, entrance
+from cw_snapshot.snapshot.entering import Entrance, container_of, way_into
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.guard import Guard, NoGuardError, claim, put_right
 from cw_snapshot.snapshot.image_streams import image_streams
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.memory import vm_flags
 from cw_snapshot.snapshot.memory.journal import Fault, Journal, PluginStats, State
@@ -103,7 +104,10 @@ class NodeTake:
         self._guard_log = guard_log
         self._log_level = log_level
         self._fault = fault
-        self._root_dir = trees.root_folder(tree.root.pid)
+        ours = trees.root_folder(tree.root.pid)
+        self.container = box = container_of(tree.root.pid)
+        """The container that the tree runs in, if we are outside."""
+        self._root_dir = ContainerRoot(tree.root.pid, box.upper) if box else ours
         self._space = 0
         self._way: Entrance | None = None
         self._foresight: dict[int, Foresight] = {}
@@ -151,9 +155,12 @@ class NodeTake:
         :param job: the job's size, as used for predictions.
         """
         with suppress(CwError, PermissionError):  # the findings say why
-            self._way = entrance(self.tree.root.pid)
+            self._way = way_into(self.tree, self.container)
         facts, goes_on = preflight.gather(self.tree), self._limits.pause is not None
-        return preflight.inspect(self.tree, facts, self._criu, job, goes_on=goes_on)
+        found = preflight.inspect(
+            self.tree, facts, self._criu, job, goes_on=goes_on, container=self.container
+        )
+        return found + self._files.preflight()
 
     def claim(self) -> tuple[WorkFolder, Guard]:
         """Keep other takes away from this tree. Call it before touching the tree."""
@@ -163,7 +170,7 @@ class NodeTake:
 
     def open(self) -> None:
         """Start criu and hold it at pre-dump. Do the slow inspection while the job still runs."""
-        self._way = self._way or entrance(self.tree.root.pid)
+        self._way = self._way or way_into(self.tree, self.container)
         images.load_messages()
         work, guard = self.claim()
         self._space = procfs.namespace(self.tree.root.pid, "pid")
@@ -174,6 +181,9 @@ class NodeTake:
                 self._processes.append(describe.process(member))
         self._root_facts = describe.root_facts(self.tree.root)
         mended_images.prepare(self._images, self.tree.living)
+        self._files.prepare(
+            self._images, {p for seen in self._foresight.values() for p in seen.files_written}
+        )
         self._watch = MemoryWatch(member.pid for member in self.tree.living)
         room = 2 * len(self.tree.members) + _SPARE_ROOM
         self._journal = Journal(work.path / "journal", room, hold=self._limits.hold, fault=self._fault)
@@ -205,6 +215,7 @@ class NodeTake:
     def skeleton(self) -> None:
         """Let criu dump, then read the state that needs a stopped job. criu waits in post-dump."""
         session = self._running_session
+        self._files.stopped()
         session.freeze(self._left(self._limits.skeleton))
         self.times.mark("frozen")
         self._frozen()
@@ -311,9 +322,9 @@ class NodeTake:
 
     def metadata(self) -> dict[str, Any]:
         """Build the manifest's metadata, including the digests that could wait until after the pause."""
-        assert self._root_facts is not None and self._pages is not None
+        assert self._root_facts is not None and self._pages is not None and self._way is not None
         self.notes += self._files.complete(self._root_facts) + restorability.about_machine(self._criu)
-        return describe.metadata(
+        described = describe.metadata(
             self._images,
             self.tree,
             self._criu,
@@ -323,6 +334,9 @@ class NodeTake:
             self._root_facts,
             self._pages.families,
         )
+        if self.container:  # whether we run in one ourselves means nothing to this job
+            described["platform"].pop("container", None)
+        return described | self._files.metadata() | self._way.metadata(self._images)
 
     def kill(self) -> None:
         """Kill the stopped job, whose snapshot is durable."""
@@ -368,6 +382,7 @@ class NodeTake:
 
     def _close(self) -> None:
         self._way = None
+        self._files.close()
         for part in (self._session, self._pages, self._journal):
             if part is not None:
                 part.close()

@@ -75,8 +75,8 @@ class Criu:
     def dumps_guards(self) -> bool:
         return self.version >= GUARDS_SINCE
 
-    def command(self, *args: str, preload: Path | None = None) -> list[str]:
-        """Command line that starts this criu with `args`, and with a library preloaded."""
+    def command(self, *args: str, preload: Path | str | None = None) -> list[str]:
+        """Command line that starts this criu with `args`, and preloads libraries (separated by colons)."""
         if self.loader is None:
             prefix = ["env", f"LD_PRELOAD={preload}"] if preload else []
             return [*prefix, str(self.binary), *args]

@@ -7,6 +7,7 @@ applies to everything in it, so every group up to the root counts. Only facts, n
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterable
 from contextlib import suppress
@@ -193,6 +194,28 @@ def leave_pids_groups(pids: Iterable[int]) -> None:
     for pid in pids:
         with suppress(OSError):  # read-only in a container: then they do count
             (ours[0] / "cgroup.procs").write_text(str(pid))
+
+
+def join(member: int, pids: Iterable[int]) -> None:
+    """Move processes into all the groups of `member`.
+
+    :raises OSError: a group is out of our sight or read-only, or a process has exited.
+    """
+    mounted = hierarchies((procfs.PROC / "self/mountinfo").read_text())
+    wanted = _membership(member)
+    for pid in pids:
+        for line in wanted - _membership(pid):
+            if not line.isprintable():  # users can name groups, and one line must not pass for two
+                raise OSError(errno.EINVAL, "its name has control characters", line)
+            if not (places := group_folders(line.split(":")[1].split(",")[0], mounted, line)):
+                raise FileNotFoundError(
+                    errno.ENOENT, "not mounted here, or in another cgroup namespace", line
+                )
+            (places[0] / "cgroup.procs").write_text(str(pid))
+
+
+def _membership(pid: int) -> set[str]:
+    return set(os.fsdecode((procfs.PROC / str(pid) / "cgroup").read_bytes()).split("\n")[:-1])
 
 
 def _number(path: Path) -> int:

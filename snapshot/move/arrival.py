@@ -54,10 +54,10 @@ class _Rebuild(NodeRestore):
         """Store a skeleton and decide about its files, instead of :meth:`plan`."""
         cargo.write_images(self.images)
         files.carried |= cargo.carried
-        self._decisions = files.decide(self._files, self._metadata, running=running)
-        self._place_decisions = place_restore.decide_all(self._places)
-        refuse_if_needed([*self._decisions, *self._place_decisions])
-        new = [d.record for d in self._decisions if d.creates and not d.record.our_launcher]
+        self._files.decisions = files.decide(self._files.records, self._metadata, running=running)
+        self._files.place_decisions = place_restore.decide_all(self._files.places)
+        refuse_if_needed([*self._files.decisions, *self._files.place_decisions])
+        new = [d.record for d in self._files.decisions if d.creates and not d.record.our_launcher]
         self._need_trust(privileges.of_plan(self._metadata, new, self.owner))
         if running:  # else prepare() does it
             self._need_trust(privileges.of_images(self.images, self.owner))
@@ -68,7 +68,7 @@ class _Rebuild(NodeRestore):
             Made(
                 d.record.path, d.inode, backup_name(d.record.path, self._name) if d.act is Act.REWRITE else ""
             )
-            for d in (*self._decisions, *self._place_decisions)
+            for d in (*self._files.decisions, *self._files.place_decisions)
             if d.creates and d.act is not Act.REDIRECT
         ]
         try:
@@ -78,7 +78,7 @@ class _Rebuild(NodeRestore):
                 with suppress(OSError):
                     if (inode := os.lstat(one.path).st_ino) != one.inode:
                         self.made += (one._replace(inode=inode),)
-        self.sockets = tuple(p.path for p in self._places if p.need is Need.SOCKET)
+        self.sockets = tuple(p.path for p in self._files.places if p.need is Need.SOCKET)
         if self.sockets or self.made:
             assert self.launched is not None
             init = procfs.read_stat(self.launched.init)

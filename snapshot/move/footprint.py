@@ -33,7 +33,7 @@ class Made(NamedTuple):
 class DivertingCriu(Criu):
     """A criu that obeys :func:`divert_socket`."""
 
-    def command(self, *args: str, preload: Path | None = None) -> list[str]:
+    def command(self, *args: str, preload: Path | str | None = None) -> list[str]:
         ours = native_dir() / "cw_bind_aside.so"
         return super().command(*args, preload=Path(f"{preload}:{ours}") if preload else ours)
 

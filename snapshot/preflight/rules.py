@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot import container_stdio
 from cw_snapshot.snapshot.cost.predict import JobFacts
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files import carried as carried_files
@@ -26,7 +27,14 @@ from cw_snapshot.snapshot.kernel.process_facts import gather as gather
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.memory.shadows import looks_like_shadow
-from cw_snapshot.snapshot.preflight import headroom, short_transfers, socket_findings, surroundings
+from cw_snapshot.snapshot.preflight import (
+    container_findings,
+    headroom,
+    short_transfers,
+    socket_findings,
+    surroundings,
+)
+from cw_snapshot.snapshot.runtimes.container import Container
 
 _PLAIN_DEVICES = {"null", "zero", "full", "random", "urandom", "kmsg", "tty", "ptmx"}
 """Character devices of /dev that criu dumps by path."""
@@ -48,7 +56,7 @@ _MEMORY_PARTS = 4
 class PreflightRefusedError(CwError):
     """The job can't be snapshotted as it is; it was not touched.
 
-    Fix: see each finding. `take --force` tries anyway, except across a container boundary or where it would
+    Fix: see each finding. `take --force` tries anyway, except in an unsupported container or where it would
     stop this command or the machine. If the dump fails, the job resumes.
     """
 
@@ -60,18 +68,28 @@ class PreflightRefusedError(CwError):
 
 
 def inspect(
-    tree: Tree, facts: Sequence[ProcessFacts], criu: Criu, job: JobFacts, *, goes_on: bool = True
+    tree: Tree,
+    facts: Sequence[ProcessFacts],
+    criu: Criu,
+    job: JobFacts,
+    *,
+    goes_on: bool = True,
+    container: Container | None = None,
 ) -> list[Finding]:
     """All findings about a job, the worst first.
 
     :param job: the job's size, as used for predictions.
     :param goes_on: the job will run while its shadows live (not with `--stop`).
+    :param container: the one that the job runs in, if we are outside.
     """
     findings = [*_about_root(tree), *_about_main_threads(tree)]
     if findings:
         return findings  # nothing else can be asked of such a tree
     findings += [finding for one in facts for finding in _about_process(one, criu)]
-    findings += surroundings.findings(tree)
+    findings += surroundings.findings(tree, contained=container is not None)
+    if container:
+        findings += container_findings.findings(container.init, facts)
+        findings += container_stdio.survey(tree, container.init).findings
     findings += _about_orphans(tree)
     findings += _about_daemons(tree)
     findings += socket_findings.findings(tree, facts)

@@ -13,6 +13,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.preflight import container_findings
 
 _NAMESPACES = {
     "mnt": "mount",
@@ -34,18 +35,25 @@ def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
     return Finding(code, Severity.REFUSAL, what, evidence, fix)
 
 
-def findings(tree: Tree) -> Iterator[Finding]:
-    """Findings about the places of a tree's processes. Those that exit meanwhile are left out."""
+def findings(tree: Tree, *, contained: bool = False) -> Iterator[Finding]:
+    """Findings about the places of a tree's processes. Those that exit meanwhile are left out.
+
+    :param contained: the tree is in a container, and we are outside.
+    """
     gone = (ProcessGoneError, PermissionError, FileNotFoundError, ProcessLookupError)
     yield from _about_seccomp(tree)
     with suppress(*gone):
-        if why := _why_foreign(tree.root):
+        if contained and (obstacles := container_findings.obstacles(tree.root.pid)):
+            yield from obstacles
+            return
+        if not contained and (why := _why_foreign(tree.root)):
             yield containers.refusal(tree.root.pid, why)
             return
-    with suppress(*gone):
-        yield from _about_init(tree.root)
-    with suppress(*gone):
-        yield from _about_mounts(tree.root)
+    if not contained:
+        with suppress(*gone):
+            yield from _about_init(tree.root)
+        with suppress(*gone):
+            yield from _about_mounts(tree.root)
     with suppress(*gone):
         yield from _about_parent(tree.root)
     with suppress(*gone):

@@ -30,7 +30,7 @@ def drivers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """Programs that call single C parts, with sanitizers; and a target for them, without."""
     folder = tmp_path_factory.mktemp("drivers")
     return {
-        "shadow": build("shadow_driver", folder, "shadow.c", "inject.c", "journal.c"),
+        "shadow": build("shadow_driver", folder, "shadow.c", "inject.c", "journal.c", "tasks.c"),
         "mask": build("mask_driver", folder, *MASK, options=(*SANITIZERS, *LARGE_FILES)),
         "links": build("links_driver", folder, "links.c", "env.c"),
         "rewind": build("rewind_driver", folder, "rewind.c", "journal.c"),
@@ -58,6 +58,8 @@ def programs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         folder,
         "init.c",
         "init_options.c",
+        "init_container.c",
+        "fresh_proc.c",
         "io_uring_filter.c",
         "others.c",
         "safe_open.c",

@@ -83,6 +83,6 @@ def test_a_failed_restore_removes_its_ghosts(tmp_path: Path) -> None:
     ghost = tmp_path / "x.cr.1.ghost"
     ghost.touch()
     node = NodeRestore({"files": [], "places": []}, criu=Criu(Path("criu"), (4, 1), Path()))
-    node._ghosts = [ghost]
+    node._files._ghosts = [ghost]
     node.abort()
     assert not ghost.exists()

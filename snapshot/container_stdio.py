@@ -1,0 +1,119 @@
+"""A container's standard streams, which its runtime opens outside: pipes, fifos, log files, /dev/null.
+
+criu can't look up a file on another namespace's mount, so a take declares these external. A restore puts the
+placeholder's descriptors in their place.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.tree import Tree
+
+NULL = 3
+"""In place of a stream's number: /dev/null."""
+_NULL_DEVICE = os.makedev(1, 3)
+_REG = 1
+"""criu/images/fdinfo.proto, fd_types."""
+_GONE = (procfs.ProcessGoneError, OSError)
+
+
+@dataclass(frozen=True, slots=True)
+class Stdio:
+    """What a tree has open from outside its container."""
+
+    streams: dict[str, int] = field(default_factory=dict)
+    """0, 1, 2 or :data:`NULL`, by criu's name for the pipe or file."""
+    findings: list[Finding] = field(default_factory=list)
+
+    @property
+    def external(self) -> list[str]:
+        """For criu's option of that name."""
+        return [name for name in self.streams if name.startswith("file[")]
+
+
+def survey(tree: Tree, init: int) -> Stdio:
+    """Find the streams of a running tree. `init` is the container's first process."""
+    found, table = Stdio(), b""
+    with suppress(*_GONE):
+        table = (procfs.PROC / str(tree.root.pid) / "mountinfo").read_bytes()
+    mounts = {int(line.split(b" ")[0]) for line in table.split(b"\n") if line}
+    members = [member.pid for member in tree.living]
+    for pid in dict.fromkeys([init, *members]):
+        for descriptor, name, file in _from_outside(pid, mounts):
+            # A new container's input file would start over.
+            stream = descriptor.fd in (1, 2) or (descriptor.fd == 0 and stat.S_ISFIFO(file.st_mode))
+            if stat.S_ISCHR(file.st_mode) and file.st_rdev == _NULL_DEVICE:
+                found.streams[name] = NULL
+            elif stream and pid in (init, tree.root.pid):
+                found.streams.setdefault(name, descriptor.fd)
+            elif pid in members and name.startswith("file[") and name not in found.streams:
+                found.findings.append(
+                    Finding(
+                        "outside-file",
+                        Severity.REFUSAL,
+                        "the job holds a file that was opened outside its container",
+                        f"pid {pid} fd {descriptor.fd} -> {descriptor.target}",
+                        "mount the file into the container, and open it there",
+                    )
+                )
+    return found
+
+
+def _from_outside(pid: int, mounts: set[int]) -> Iterator[tuple[procfs.Descriptor, str, os.stat_result]]:
+    """Pipes, and files on other mounts, with criu's names (criu/files-reg.c, dump_one_reg_file)."""
+    with suppress(*_GONE):
+        for one in sorted(procfs.descriptors(pid), key=lambda d: d.fd):
+            link = procfs.PROC / str(pid) / "fd" / str(one.fd)
+            with suppress(*_GONE):
+                if one.target.startswith("pipe:["):
+                    yield one, one.target, link.stat()
+                elif one.target.startswith("/") and not one.target.startswith("/memfd:"):
+                    told = re.search(r"^mnt_id:\s*(\d+)", procfs.fdinfo(pid, one.fd), re.MULTILINE)
+                    if told and (mount := int(told[1])) not in mounts:
+                        file = link.stat()
+                        yield one, f"file[{mount:x}:{file.st_ino:x}]", file
+
+
+def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
+    """Make the streams in the images plain files that criu inherits. Returns their numbers by criu's keys.
+
+    criu would open an inherited pipe anew, as root and with the image's flags (criu/pipes.c, open_pipe). That
+    fails for a socket, and would make a file writable that the placeholder may only read.
+    """
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    external = {e.id: (e.reg.name, e.reg) for e in entries if e.reg.ext}
+    fifos = {e.id: external[e.fifo.regf_id] for e in entries if e.fifo.regf_id in external}
+    ends = {(e.pipe.pipe_id, e.pipe.flags & images.O_ACCMODE) for e in entries if e.HasField("pipe")}
+    pipes = {
+        e.id: (f"pipe:[{e.pipe.pipe_id}]", e.pipe)
+        for e in entries
+        if e.HasField("pipe") and not {(e.pipe.pipe_id, os.O_RDONLY), (e.pipe.pipe_id, os.O_WRONLY)} <= ends
+    }
+    keys, plain = {}, {}
+    for file_id, (name, old) in (external | fifos | pipes).items():
+        if (number := streams.get(name)) is None:
+            continue
+        path = os.devnull if number == NULL else f"/proc/cw-stdio/{number}"
+        reg = {"id": file_id, "flags": old.flags, "pos": 0, "fown": old.fown, "name": path}
+        plain[file_id] = images.message("fdinfo", "file_entry")(type=_REG, id=file_id, reg=reg)
+        if number != NULL:
+            plain[file_id].reg.ext = True
+            keys[path[1:]] = number
+    images.store(folder / "files.img", [plain.get(e.id, e) for e in entries])
+    for table in folder.glob("fdinfo-*.img"):
+        descriptors = images.load(table, "fdinfo", "fdinfo_entry")
+        for descriptor in descriptors:
+            if descriptor.id in plain:
+                descriptor.type = _REG
+        images.store(table, descriptors)
+    return keys

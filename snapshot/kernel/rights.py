@@ -1,0 +1,113 @@
+"""What a process may do: its ids, capabilities, seccomp filters, security label and limits."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from itertools import count
+from time import monotonic, sleep
+
+from cw_snapshot.snapshot.kernel import procfs
+
+SETGID, SETUID, SYS_PTRACE = 1 << 6, 1 << 7, 1 << 19
+"""linux/capability.h."""
+
+_DETACH, _SEIZE, _INTERRUPT, _GET_FILTER = 17, 0x4206, 0x4207, 0x420C
+"""linux/ptrace.h."""
+_INSTRUCTION_BYTES, _MOST_INSTRUCTIONS = 8, 4096
+_LIMIT_COLUMN = 26
+"""Where the numbers begin in /proc/PID/limits (fs/proc/base.c, proc_pid_limits)."""
+_UNLIMITED = (1 << 64) - 1
+_LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Rights:
+    """The rights of a process in our user namespace. Ids are the real ones; capabilities are bit masks."""
+
+    uid: int
+    gid: int
+    groups: tuple[int, ...]
+    permitted: int
+    bounding: int
+    no_new_privs: bool
+    label: str
+    """Its AppArmor profile or SELinux context, if any."""
+    hard_limits: tuple[int, ...]
+    """By resource number."""
+    oom_score_adj: int
+
+    @property
+    def reachable(self) -> int:
+        """The capabilities that it has, or that a setuid program could give it."""
+        return self.permitted if self.no_new_privs else self.permitted | self.bounding
+
+
+def of_process(pid: int) -> Rights:
+    """A process of another user namespace has no capabilities in ours, and can't gain any.
+
+    :raises ProcessGoneError: it has exited.
+    """
+    status, base, label = procfs.status(pid), procfs.PROC / str(pid), ""
+    ours = procfs.namespace(pid, "user") == procfs.namespace(os.getpid(), "user")
+    with suppress(OSError):  # no security module
+        label = (base / "attr/current").read_text().strip("\0\n").partition(" (")[0]
+    try:
+        limits = [line[_LIMIT_COLUMN:].split()[1] for line in (base / "limits").read_text().splitlines()[1:]]
+        oom_score_adj = int((base / "oom_score_adj").read_text())
+    except (FileNotFoundError, ProcessLookupError) as error:
+        raise procfs.ProcessGoneError(pid=pid) from error
+    return Rights(
+        uid=int(status["Uid"].split()[0]),
+        gid=int(status["Gid"].split()[0]),
+        groups=tuple(map(int, status["Groups"].split())),
+        permitted=int(status["CapPrm"], 16) if ours else 0,
+        bounding=int(status["CapBnd"], 16) if ours else 0,
+        no_new_privs=status["NoNewPrivs"] == "1" or not ours,
+        label="" if label in ("unconfined", "kernel") else label,
+        hard_limits=tuple(_UNLIMITED if limit == "unlimited" else int(limit) for limit in limits),
+        oom_score_adj=oom_score_adj,
+    )
+
+
+def seccomp_filters(pid: int, limit: timedelta) -> list[bytes]:
+    """The BPF programs of a process. Only a tracer can read them, so it stops for a moment (ptrace(2)).
+
+    :raises OSError: it can't be traced, or did not stop within `limit`.
+    """
+    if procfs.status(pid).get("Seccomp", "0") == "0":
+        return []
+    with ThreadPoolExecutor(1) as thread:  # whatever happens, the end of the thread releases the process
+        return thread.submit(lambda: list(_read_filters(pid, limit))).result()
+
+
+def _read_filters(pid: int, limit: timedelta) -> Iterator[bytes]:
+    _ptrace(_SEIZE, pid)
+    _ptrace(_INTERRUPT, pid)
+    deadline = monotonic() + limit.total_seconds()
+    while not (stop := os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOHANG)):
+        if monotonic() > deadline:
+            raise TimeoutError(errno.ETIMEDOUT, "it does not stop")
+        sleep(0.001)
+    program = ctypes.create_string_buffer(_INSTRUCTION_BYTES * _MOST_INSTRUCTIONS)
+    try:
+        with suppress(FileNotFoundError):  # past the last one
+            for index in count():
+                length = _ptrace(_GET_FILTER, pid, index, ctypes.addressof(program))
+                yield program.raw[: length * _INSTRUCTION_BYTES]
+    finally:  # a signal that arrived first is still to be delivered
+        _ptrace(_DETACH, pid, 0, stop.si_status if stop.si_status < signal.NSIG else 0)
+
+
+def _ptrace(request: int, pid: int, address: int = 0, data: int = 0) -> int:
+    result: int = _LIBC.ptrace(request, pid, ctypes.c_ulong(address), ctypes.c_ulong(data))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result

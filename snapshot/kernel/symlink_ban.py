@@ -1,0 +1,50 @@
+"""Keeping root from following the symbolic links of a mount namespace for a while."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import struct
+from concurrent.futures import ThreadPoolExecutor
+
+from cw_snapshot.snapshot.kernel.procfs import PROC
+
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_CLONE_FS, _CLONE_NEWNS = 0x200, 0x20000
+_MOUNT_SETATTR, _NOSYMFOLLOW, _RECURSIVE, _NOFOLLOW = 442, 0x200000, 0x8000, 0x100
+"""mount_setattr(2), which knows this attribute since Linux 5.14."""
+
+
+def available() -> bool:
+    """Whether the kernel can do it. It checks the attribute before the path."""
+    try:
+        _change(b"", 0, ban=True)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
+
+
+def apply(pid: int, *, ban: bool) -> None:
+    """Ban or allow links on all of a process's mounts but /proc. The namespace must be one that we made.
+
+    :raises OSError: the process has exited.
+    """
+
+    def inside(space: int) -> None:
+        """The thread stays there: it must import nothing, and end afterwards."""
+        _check(_LIBC.unshare(_CLONE_FS) or _LIBC.setns(space, _CLONE_NEWNS))
+        _change(b"/", _RECURSIVE, ban=ban)
+        _change(b"/proc", _NOFOLLOW, ban=False)
+
+    with (PROC / str(pid) / "ns/mnt").open("rb") as file, ThreadPoolExecutor(1) as thread:
+        thread.submit(inside, file.fileno()).result()
+
+
+def _change(path: bytes, flags: int, *, ban: bool) -> None:
+    change = struct.pack("=4Q", _NOSYMFOLLOW if ban else 0, 0 if ban else _NOSYMFOLLOW, 0, 0)
+    _check(_LIBC.syscall(_MOUNT_SETATTR, -1, path, flags, change, ctypes.c_size_t(len(change))))
+
+
+def _check(result: int) -> None:
+    if result:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

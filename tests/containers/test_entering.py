@@ -1,0 +1,298 @@
+"""A container's processes, taken from the node and restored into another container."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cw_snapshot.snapshot.kernel import nft, procfs, tree
+from cw_snapshot.snapshot.kernel.rights import of_process
+from cw_snapshot.snapshot.network.spaces import network_of
+from cw_snapshot.snapshot.runtimes import finding
+from tests import fake_gpu
+from tests.build import compile_c
+from tests.containers.image import JOBS, OTHER_IMAGE
+from tests.containers.runtimes import Box, Bubblewrap, Podman, Runtime, sandbox
+from tests.engine import Engine, alive, consecutive, eventually
+from tests.root.test_kill_table import die, sockets_in_repair, zombies
+
+pytestmark = pytest.mark.root
+
+PAIR = ["python3", "-B", "/jobs/pair.py"]
+WAITS = ["sleep", "infinity"]
+RIGHTS = ("Uid", "Gid", "Groups", "CapPrm", "CapEff", "CapBnd", "NoNewPrivs", "Seccomp", "Seccomp_filters")
+
+
+def start(runtime: Runtime, command: list[str], *volumes: str, **options: Any) -> Box:
+    return runtime.run(command, volumes=[JOBS, *volumes], **options)
+
+
+def counts(box: Box) -> list[str]:
+    """All its lines, once there are more than now."""
+    before = box.logs().count("\n")
+    eventually("it counts on", lambda: box.logs().count("\n") > before + 2 or not box.running())
+    lines = box.logs().splitlines()
+    assert box.running() and all(map(str.isdigit, lines)) and consecutive(lines), lines
+    return lines
+
+
+def taking(box: Box) -> list[str]:
+    counts(box)
+    return ["take", "--pid", str(finding.job_root(finding.of_pid(box.pid))), "job"]
+
+
+def into(box: Box) -> list[str]:
+    return ["restore", "latest:job", "--into", str(box.pid)]
+
+
+def save(engine: Engine, box: Box) -> None:
+    engine.ok(*taking(box))
+    counts(box)
+    box.remove()
+
+
+def rights(pid: int) -> dict[str, str]:
+    return {name: value for name, value in procfs.status(pid).items() if name in RIGHTS}
+
+
+def place(pid: int) -> list[object]:
+    spaces = [procfs.namespace(pid, kind) for kind in ("net", "uts", "ipc", "cgroup")]
+    return [*spaces, Path(f"/proc/{pid}/cgroup").read_text(), Path(f"/proc/{pid}/root").stat()[1:3]]
+
+
+def masks(pid: int) -> dict[str, object]:
+    """The type of everything at the top of its /proc, and whether it is read-only."""
+    files = [file for file in Path(f"/proc/{pid}/root/proc").glob("[a-z]*") if not file.is_symlink()]
+    return {file.name: (file.stat().st_mode, os.statvfs(file).f_flag & os.ST_RDONLY) for file in files}
+
+
+@pytest.mark.parametrize(
+    ("kind", "command", "user"),
+    [
+        pytest.param("podman", PAIR, None, id="pid-1"),
+        pytest.param("podman", ["tini", "--", *PAIR], 1000, id="tini"),
+        pytest.param("containerd", ["sh", "-c", f"{' '.join(PAIR)}; exit"], None, id="sh"),
+        pytest.param("bubblewrap", ["setsid", *PAIR], 1000, id="sandbox"),
+    ],
+)
+def test_a_job_goes_through_two_new_containers(
+    engine: Engine, request: pytest.FixtureRequest, kind: str, command: list[str], user: int | None
+) -> None:
+    runtime = request.getfixturevalue(kind)
+    save(engine, start(runtime, command, user=user))
+    first = 0
+    for last in (False, True):
+        box = start(runtime, WAITS, user=user)
+        engine.ok(*into(box))
+        first, earlier = int(counts(box)[0]), first
+        assert first > earlier
+        root, init = engine.root("job"), engine.store.running("job").init
+        for member in tree.find(root).living:
+            assert place(member.pid) == place(box.pid)
+            assert all(rights(tid) == rights(box.pid) for tid in procfs.thread_ids(member.pid))
+        assert masks(root) == masks(box.pid)
+        assert int(rights(init)["CapPrm"], 16).bit_count() == 2
+        if not last:
+            assert not engine.take("job")["without_shadow"]
+            counts(box)
+        box.remove()
+        eventually("it dies with its placeholder", lambda: not alive(init))  # noqa: B023
+
+
+def test_dead_shadows_do_not_pile_up_below_pid_1(engine: Engine, podman: Podman) -> None:
+    box = start(podman, PAIR)
+    engine.ok(*taking(box))
+    earlier = zombies(box.pid)
+    engine.ok("take", "job")
+    assert earlier and not set(earlier) & set(zombies(box.pid))
+    counts(box)
+    engine.ok("take", "job", "--stop")
+    assert box.wait() == 128 + signal.SIGKILL
+
+
+MARKER = """
+#include <fcntl.h>
+#include <unistd.h>
+__attribute__((constructor)) static void mark(void)
+{ close(creat(geteuid() ? "/marks/user" : "/marks/root", 0666)); }
+"""
+
+
+def test_root_runs_nothing_of_the_image(engine: Engine, podman: Podman, tmp_path: Path) -> None:
+    """Every program of this image, and every library that criu might want from it, leaves a mark."""
+    (marks := tmp_path / "marks").mkdir()
+    os.chown(marks, 1000, 1000)
+    (tmp_path / "mark.c").write_text(MARKER)
+    compile_c([tmp_path / "mark.c"], tmp_path / "library", "-shared", "-fPIC", "-nostartfiles")
+    texts = {
+        "preload": "/usr/lib/criu/mark.so\n",
+        "tool": "#!/bin/sh\n: >/marks/tool\n",
+        "config": "action-script /usr/sbin/tar\nno-such-option\n",
+        "nss": "".join(f"{name}: mark files\n" for name in ("protocols", "services", "hosts")),
+        "cache": "the image's",
+    }
+    for name, text in texts.items():
+        (tmp_path / name).write_text(text)
+    places = {
+        "library": ["/usr/lib/criu/mark.so", "/usr/lib/libnss_mark.so.2"],
+        "preload": ["/etc/ld.so.preload"],
+        "tool": [f"/usr/sbin/{name}" for name in ("tar", "ip", "iptables", "ip6tables", "nft", "criu")],
+        "config": ["/etc/criu/default.conf"],
+        "nss": ["/etc/nsswitch.conf"],
+        "cache": ["/run/criu.kdat"],
+    }
+    volumes = [f"{marks}:/marks"]
+    for name, paths in places.items():
+        (tmp_path / name).chmod(0o755)
+        volumes += [f"{tmp_path / name}:{path}:ro" for path in paths]
+    save(engine, start(podman, PAIR, *volumes, user=1000))
+    box = start(podman, WAITS, *volumes, user=1000)
+    engine.ok(*into(box))
+    counts(box)
+    assert os.listdir(marks) == ["user"]
+
+
+def tables(box: Box) -> list[tuple[str, str]]:
+    with network_of(box.pid):
+        return nft.tables()
+
+
+@pytest.mark.parametrize("init", [[], pytest.param(["tini", "--"], marks=pytest.mark.slow)])
+def test_a_killed_take_leaves_the_container_running(engine: Engine, podman: Podman, init: list[str]) -> None:
+    box = start(podman, [*init, *PAIR])
+    engine.ok(*taking(box))
+    before, pids = tables(box), [member.pid for member in tree.find(box.pid).living]
+    for phase in ("open", "stop", "skeleton", "shadow", "go", "streams"):
+        assert die(engine, "command", f"after:{phase}", "take", "job").returncode == -signal.SIGKILL
+        eventually("the guard is done", lambda: all(left.startswith("shadow") for left in engine.leftovers()))
+        eventually("no shadow lives", lambda: [m.pid for m in tree.find(box.pid).living] == pids)
+        counts(box)
+        assert tables(box) == before and not sockets_in_repair(pids), phase
+
+
+def test_a_killed_restore_leaves_only_the_placeholder(engine: Engine, podman: Podman) -> None:
+    save(engine, start(podman, PAIR))
+    box = start(podman, WAITS)
+    assert die(engine, "command", "after:skeleton", *into(box)).returncode == -signal.SIGKILL
+    engine.assert_clean()
+    assert len(tree.find(box.pid).living) == 1 and not box.logs()
+    assert not [name for _, name in tables(box) if name.startswith("CRIU")]
+    engine.ok(*into(box))
+    counts(box)
+
+
+def refused(engine: Engine, words: list[str], *reasons: str) -> None:
+    done = engine.run(*words)
+    assert done.code == 3 and all(reason in " ".join(done.err.split()) for reason in reasons), done.err
+
+
+def test_containers_that_do_not_fit_are_refused(engine: Engine, podman: Podman) -> None:
+    save(engine, start(podman, PAIR))
+    refused(engine, ["restore", "latest:job"], "--into")
+    other = podman.run(WAITS, image=OTHER_IMAGE, options=["--cap-drop=chown"])
+    refused(engine, [*into(other), "--trust"], "another image", "at /jobs", "lacks the capabilities 0x1 ")
+    refused(engine, [*into(start(podman, WAITS, user=1000)), "--trust"], "uid 0")
+    # Its first process hides the capability.
+    tracer = start(podman, ["setpriv", "--bounding-set=-sys_ptrace", *PAIR], options=["--cap-add=sys_ptrace"])
+    refused(engine, into(tracer), "CAP_SYS_PTRACE")
+    refused(engine, taking(tracer), "CAP_SYS_PTRACE")
+
+
+def test_a_stricter_container_confines_the_job(engine: Engine, podman: Podman) -> None:
+    loose = ["--security-opt=seccomp=unconfined", "--group-add=4242"]
+    save(engine, start(podman, PAIR, user=1000, options=loose))
+    strict = ["--security-opt=no-new-privileges", "--cap-drop=all", "--oom-score-adj=900"]
+    box = start(podman, ["prlimit", "--nofile=500", *WAITS], user=1000, options=strict)
+    eventually("it waits", lambda: procfs.read_stat(box.pid).comm == "sleep")
+    engine.ok(*into(box))
+    counts(box)
+    for tid in procfs.thread_ids(engine.root("job")):
+        assert (rights(tid), of_process(tid)) == (rights(box.pid), of_process(box.pid))
+    os.kill(engine.store.running("job").init, signal.SIGUSR1)
+    eventually("it ends", lambda: not engine.running())
+    assert [job["exit_code"] for job in engine.ok("ps", "--all", "--json").json["jobs"]] == [7]
+
+
+def test_uid_0_of_the_container_cannot_inspect_cw_init(engine: Engine, podman: Podman) -> None:
+    save(engine, start(podman, ["tini", "--", *PAIR]))
+    box = start(podman, WAITS)
+    engine.ok(*into(box))
+    script = "cd /proc/$(pgrep -x cw-init) && cat comm && readlink exe root cwd fd/*"
+    assert box.exec("sh", "-c", script, check=False) == "cw-init\n"
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        (["--uid", "0"], "remaps uid 1000 to root"),
+        (["--cap-add", "ALL"], "where it has capabilities"),
+        (["--tmpfs", "/proc"], "no /proc"),
+    ],
+)
+def test_other_sandboxes_are_refused_by_name(
+    engine: Engine, bubblewrap: Bubblewrap, options: list[str], reason: str
+) -> None:
+    box = bubblewrap.run(["setsid", *WAITS], options=options)
+    refused(engine, ["take", "--pid", str(box.pid), "--force"], reason)
+
+
+def test_a_range_of_uids_is_refused_by_name(engine: Engine) -> None:
+    pid = engine.other_process(["unshare", "--user", *WAITS], stdin=-3, stdout=-3, stderr=-3).pid
+    eventually("it waits", lambda: procfs.read_stat(pid).comm == "sleep")
+    Path(f"/proc/{pid}/uid_map").write_text("0 0 1\n1 100000 65536\n")
+    refused(engine, ["take", "--pid", str(pid), "--force"], "subuid")
+
+
+def test_streams_that_were_opened_outside(engine: Engine, tmp_path: Path) -> None:
+    """A log file and a fifo, as Slurm and `runc run` pass them on; then a socket, as journald gives."""
+
+    def boxed(command: list[str], **streams: Any) -> int:
+        words = [word for word in sandbox([]) if word != "--unshare-user"]
+        outer = engine.other_process([*words, "--new-session", *command], **{"stdin": -3, **streams})
+        (pid,) = eventually("it has started", lambda: procfs.children(outer.pid))
+        eventually("it runs", lambda: procfs.read_stat(pid).comm != "bwrap")
+        return pid
+
+    writes = "import os, time\nwhile 1: os.write(1, b'out'); os.write(2, b'err'); time.sleep(0.1)"
+    os.mkfifo(tmp_path / "fifo")
+    with (tmp_path / "log").open("w") as log, (tmp_path / "fifo").open("r+b", buffering=0) as fifo:
+        holder = boxed(WAITS, stdout=-3, stderr=-3, pass_fds=[log.fileno()])
+        pid = boxed(["python3", "-Buc", writes], stdout=log, stderr=fifo)
+    refused(engine, ["take", "--pid", str(holder)], "opened outside")
+    engine.ok("take", "--pid", str(pid), "job", "--stop")
+    ours, theirs = socket.socketpair()
+    with ours, theirs, (tmp_path / "new").open("w") as log:
+        engine.ok("restore", "latest:job", "--into", str(boxed(WAITS, stdout=log, stderr=theirs)))
+        assert ours.recv(3) == b"err"
+    eventually("it writes", lambda: (tmp_path / "new").read_text().startswith("out"))
+    assert os.readlink(f"/proc/{engine.root('job')}/fd/0") == os.devnull
+
+
+def test_a_gpu_job(engine: Engine, podman: Podman, tmp_path: Path) -> None:
+    """With the stand-in for the driver."""
+    fakes = fake_gpu.build(tmp_path / "fakes")
+    (smi := tmp_path / "nvidia-smi").write_text(
+        f"#!/bin/sh\necho {fake_gpu.GPU}, Fake 1, 1024, 0, 1024, Disabled\n"
+    )
+    smi.chmod(0o755)
+    engine.environment |= {
+        "CW_SNAPSHOT_LIBCUDA": str(fakes["driver"]),
+        "FAKE_CUDA_GPUS": f"{fake_gpu.GPU}=1073741824",
+        "PATH": f"{tmp_path}:{os.environ['PATH']}",
+    }
+    with fake_gpu.device(tmp_path / "gpu") as device:
+        given = {"volumes": [f"{fakes['job']}:/job:ro"], "options": [f"--device={device}:/dev/nvidia0"]}
+        old = podman.run(["/job", "/dev/nvidia0", fake_gpu.KIB, 50000], env={"RANK": "0"}, **given)
+        new = podman.run(WAITS, **given)
+    old.await_log("0 2 ")
+    engine.ok("take", "--pid", str(old.pid), "job", "--gpu")
+    old.await_log(f"0 {len(old.logs().splitlines()) + 3} ")
+    fake_gpu.assert_undisturbed(old.logs().splitlines())
+    old.remove()
+    engine.ok(*into(new))
+    assert eventually("it trains", lambda: fake_gpu.steps_of(new.logs().splitlines()))[0] > 2
