@@ -42,6 +42,7 @@ COMMANDS = {
     "policy": "take snapshots automatically",
     "report": "bundle a bug report, or write the status page",
     "agent": "serve the coordinator on this node",
+    "kubernetes-peers": "connect the agents of a Kubernetes cluster",
     "lab": "a virtual cluster on this machine",
     "completion": "print a shell's completion script",
 }

@@ -56,6 +56,7 @@ def run_command(
     from cw_snapshot.coordinator.policy.finding import running_jobs
     from cw_snapshot.coordinator.policy.memory import Memory
     from cw_snapshot.coordinator.policy.metrics import Metrics
+    from cw_snapshot.coordinator.policy.pod_facts import PodFacts
     from cw_snapshot.coordinator.policy.reading import read_policy
     from cw_snapshot.coordinator.policy.runner import Runner, Surroundings, only_runner
     from cw_snapshot.coordinator.policy.settings import settings_of
@@ -75,7 +76,7 @@ def run_command(
         return RealWork(current, context.config, note)
 
     around = Surroundings(
-        find_jobs=partial(running_jobs, settings, ends=ends),
+        find_jobs=partial(running_jobs, settings, ends=ends, pods=PodFacts()),
         work=work_for,
         memory=Memory(settings.state_dir, boot_id()),
         tell=note,

@@ -71,6 +71,12 @@ def _web_address(value: str) -> str:
     return value
 
 
+def _pod_owner(value: str) -> str:
+    if not re.fullmatch(r"[A-Z*?][^/]*/[^/]+", value):
+        raise ValueError(f"{value!r} is not KIND/NAME such as Job/llama or JobSet/*")
+    return value
+
+
 def _share(value: Any) -> float:
     text = str(value)
     try:
@@ -87,6 +93,7 @@ Age = Annotated[timedelta, BeforeValidator(parse_age), _duration_schema("36h")]
 Interval = Annotated[timedelta, BeforeValidator(_interval), _duration_schema("25m")]
 Command = str | list[str]
 """A shell command line, or a program and its arguments."""
+PodOwner = Annotated[str, AfterValidator(_pod_owner)]
 Count = Annotated[int, Field(ge=0, le=100_000)]
 
 
@@ -103,14 +110,20 @@ class Store(_Part):
 class Selector(_Part):
     """Selects the jobs that match all given fields. `*` matches any text and `?` any character."""
 
-    scheduler: Literal["local", "slurm"] | None = None
+    scheduler: Literal["local", "slurm", "kubernetes"] | None = None
     """`local`: jobs started by `cw-snapshot run`, on one node or several. `slurm`: those of them that run
-    in a Slurm allocation."""
+    in a Slurm allocation. `kubernetes`: jobs in pods."""
     job_id: str | list[str] | None = None
     labels: dict[str, str] = Field(default_factory=dict)
+    namespace: str | list[str] | None = None
+    pod_labels: dict[str, str] = Field(default_factory=dict)
+    pod_owner: PodOwner | list[PodOwner] | None = None
 
     @model_validator(mode="after")
     def _something(self) -> Selector:
+        of_pods = self.namespace is not None or self.pod_labels or self.pod_owner is not None
+        if of_pods and self.scheduler != "kubernetes":
+            raise ValueError("namespace, pod_labels and pod_owner need `scheduler: kubernetes`")
         if self.job_id is None and not self.labels and self.scheduler is None:
             raise ValueError('name jobs by job_id, labels or scheduler; for all jobs, write `job_id: "*"`')
         return self
@@ -202,7 +215,7 @@ class Choices(_Part):
     """The fields of `defaults` and of each policy. A policy's field replaces the default entirely."""
 
     schedule: Schedule | None = None
-    triggers: list[Literal["before_time_limit", "on_signal"]] | None = None
+    triggers: list[Literal["before_time_limit", "on_signal", "on_eviction", "on_drain"]] | None = None
     grace: Interval | None = None
     """How long before its time limit a job is taken, and how much time remains after a signal."""
     after: Literal["resume", "stop"] | None = None

@@ -41,7 +41,7 @@ class Why(Enum):
     """The last one failed."""
     TIME_LIMIT = "time limit"
     NOTICE = "notice"
-    """This node received a preemption notice."""
+    """This node received a preemption notice, or the job's pod has to leave."""
 
 
 BEFORE_THE_END = (Why.NOTICE, Why.TIME_LIMIT)
@@ -75,6 +75,7 @@ class Timing:
     before_limit: float | None = None
     """Take the job this long before its time limit."""
     on_notice: bool = False
+    on_pod_notice: bool = False
 
     @property
     def never(self) -> bool:

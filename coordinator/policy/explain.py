@@ -125,6 +125,10 @@ def _notes(rules: Rules, job: Job) -> Iterator[str]:
         return
     if rules.on_notice:
         yield "also at once when the runner gets SIGUSR1"
+    for trigger, event in (("on_eviction", "its pod is deleted"), ("on_drain", "its node is cordoned")):
+        if trigger in rules.pod_triggers:
+            idle = f"its pod is not known: the trigger {trigger} does nothing"
+            yield f"also at once when {event}" if job.pod else idle
     if rules.before_limit is not None and job.limit is None:
         yield "its time limit is not known: the trigger before_time_limit does nothing"
 

@@ -9,6 +9,7 @@ from datetime import datetime
 
 from cw_snapshot.coordinator.allocation import Ends
 from cw_snapshot.coordinator.policy.clocks import Now
+from cw_snapshot.coordinator.policy.pod_facts import PodFacts
 from cw_snapshot.coordinator.policy.rules import Job
 from cw_snapshot.coordinator.records.cluster_records import ClusterJobs
 from cw_snapshot.coordinator.records.jobs import JobState, JobStore, readable
@@ -19,13 +20,23 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 Tell = Callable[[str], None]
 
 
-def running_jobs(settings: Settings, now: Now, tell: Tell, ends: Ends) -> list[Job]:
+def running_jobs(
+    settings: Settings, now: Now, tell: Tell, ends: Ends, pods: PodFacts | None = None
+) -> list[Job]:
     """Jobs of this node, and those on several nodes that were started from here.
 
     :param tell: called with the problem of any one job; the search continues.
+    :param pods: remembers the API server's answers between calls.
     """
     found = [*_of_node(JobStore(settings.state_dir), tell), *_of_nodes(settings, now, tell)]
+    found = (pods or PodFacts()).add_to(found, tell)
     return [replace(job, limit=ends.of(job.labels, job.limit)) for job in found]
+
+
+def _namespace(owner: str) -> str:
+    """From the owner, since a job chooses its own labels."""
+    kind, _, name = owner.partition(":")
+    return name if kind == "kubernetes" else ""
 
 
 def _of_node(store: JobStore, tell: Tell) -> Iterator[Job]:
@@ -33,7 +44,14 @@ def _of_node(store: JobStore, tell: Tell) -> Iterator[Job]:
         record = view.record
         if view.state is JobState.RUNNING:
             begun = record.init_starttime / _TICKS  # since boot, see proc(5)
-            yield Job(record.id, record.incarnation, begun, record.labels, limit=record.ends)
+            yield Job(
+                record.id,
+                record.incarnation,
+                begun,
+                record.labels,
+                limit=record.ends,
+                namespace=_namespace(record.owner),
+            )
 
 
 def _of_nodes(settings: Settings, now: Now, tell: Tell) -> Iterator[Job]:
@@ -51,5 +69,12 @@ def _of_nodes(settings: Settings, now: Now, tell: Tell) -> Iterator[Job]:
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())
             # Whole seconds keep the value stable.
             yield Job(
-                job.id, job.incarnation, round(min(begun, now.ticks)), job.labels, len(job.nodes), job.ends
+                job.id,
+                job.incarnation,
+                round(min(begun, now.ticks)),
+                job.labels,
+                len(job.nodes),
+                job.ends,
+                _namespace(job.owner),
+                tuple(job.nodes),
             )

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from fnmatch import fnmatchcase
 from typing import TypeVar
 from zoneinfo import ZoneInfo
 
 from cw_snapshot.coordinator import allocation
+from cw_snapshot.coordinator.kubernetes.pods import Pod
 from cw_snapshot.coordinator.policy.cron import Cron
 from cw_snapshot.coordinator.policy.document import (
     Choices,
@@ -45,6 +46,14 @@ class Job:
     nodes: int = 1
     limit: float | None = None
     """When its allocation ends, on the wall clock."""
+    namespace: str = ""
+    """Of its pods; empty outside Kubernetes."""
+    hosts: tuple[str, ...] = ()
+    """The nodes of a job of several trees."""
+    pod: Pod | None = None
+    """Its first pod, once the API server has described it."""
+    notices: frozenset[str] = frozenset()
+    """The triggers whose condition holds now."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +81,7 @@ class Rules:
     hooks: Hooks
     notify: Notify | None
     paused: bool
+    pod_triggers: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +124,7 @@ def _rules(name: str, own: Choices, shared: Choices) -> Rules:
         hooks=_first(Hooks(), own.hooks, shared.hooks),
         notify=own.notify or shared.notify,
         paused=_first(False, own.paused, shared.paused),
+        pod_triggers=frozenset({"on_eviction", "on_drain"}.intersection(triggers)),
     )
 
 
@@ -133,28 +144,51 @@ def retention_policy(given: Retention | None, zone: str) -> RetentionPolicy:
     )
 
 
-def selects(selector: Selector, job: Job) -> bool:
-    """Whether a job matches every field of a selector."""
-    if selector.job_id is not None:
-        patterns = [selector.job_id] if isinstance(selector.job_id, str) else selector.job_id
-        if not any(fnmatchcase(job.id, pattern) for pattern in patterns):
-            return False
-    if selector.scheduler == "slurm" and allocation.JOB not in job.labels:
+def _any_matches(patterns: str | list[str] | None, *names: str) -> bool:
+    if patterns is None:
+        return True
+    listed = [patterns] if isinstance(patterns, str) else patterns
+    return any(fnmatchcase(name, pattern) for pattern in listed for name in names)
+
+
+def _all_match(patterns: Mapping[str, str], labels: Mapping[str, str]) -> bool:
+    return all(key in labels and fnmatchcase(labels[key], pattern) for key, pattern in patterns.items())
+
+
+def selects(selector: Selector, job: Job) -> bool | None:
+    """Whether a job matches every field of a selector; None if that depends on a pod that we don't know."""
+    scheduled = {
+        None: True,
+        "local": not job.namespace,
+        "slurm": allocation.JOB in job.labels,
+        "kubernetes": bool(job.namespace),
+    }
+    if not (
+        scheduled[selector.scheduler]
+        and _any_matches(selector.job_id, job.id)
+        and _any_matches(selector.namespace, job.namespace)
+        and _all_match(selector.labels, job.labels)
+    ):
         return False
-    return all(
-        key in job.labels and fnmatchcase(job.labels[key], pattern)
-        for key, pattern in selector.labels.items()
-    )
+    if (pod := job.pod) is None:
+        return None if selector.pod_labels or selector.pod_owner is not None else True
+    return _all_match(selector.pod_labels, pod.labels) and _any_matches(selector.pod_owner, *pod.owners)
 
 
 def assign(document: PolicyDocument, jobs: Iterable[Job]) -> dict[str, Rules]:
-    """The rules for each selected job, from the first policy in the file that selects it."""
+    """The rules for each selected job, from the first policy in the file that selects it.
+
+    A job gets none while that is uncertain: a later policy's retention could delete its snapshots.
+    """
     rules = rules_of(document)
     found = {}
     for job in jobs:
-        policy = next((p.name for p in document.policies if selects(p.selector, job)), None)
-        if policy is not None:
-            found[job.id] = rules[policy]
+        for policy in document.policies:
+            selected = selects(policy.selector, job)
+            if selected:
+                found[job.id] = rules[policy.name]
+            if selected is not False:
+                break
     return found
 
 
@@ -178,15 +212,17 @@ def timing(rules: Rules, job: Job, measured: Measured) -> Timing:
     if rules.paused:
         return Timing()
     schedule, chosen = rules.schedule, interval(rules, job, measured)
+    triggered = Timing(
+        before_limit=rules.before_limit, on_notice=rules.on_notice, on_pod_notice=bool(rules.pod_triggers)
+    )
     if schedule is None:
-        return Timing(before_limit=rules.before_limit, on_notice=rules.on_notice)
+        return triggered
     every = schedule.every.total_seconds() if schedule.every else chosen.seconds if chosen else None
-    return Timing(
+    return replace(
+        triggered,
         every=every,
         cron=Cron(schedule.cron, schedule.timezone) if schedule.cron else None,
         start_after=None if schedule.start_after is None else schedule.start_after.total_seconds(),
         jitter=schedule.jitter.total_seconds(),
         queue=rules.queue,
-        before_limit=rules.before_limit,
-        on_notice=rules.on_notice,
     )

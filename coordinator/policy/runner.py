@@ -124,6 +124,8 @@ class Runner:
     """Ticks."""
     _noticed: bool = False
     """A notice came before the first poll."""
+    _pod_notices: set[tuple[str, int, str]] = field(default_factory=set)
+    """Job, incarnation and trigger of those that held at the last poll."""
     _crowded: bool = False
     """Takes are queueing."""
     _wrong: list[str] = field(default_factory=list)
@@ -216,6 +218,7 @@ class Runner:
         try:
             jobs = await asyncio.to_thread(self.around.find_jobs, self.around.now(), wrong.append)
             self._watch(jobs, self.around.now())
+            self._notice_pods(jobs)
         except (CwError, OSError) as error:
             wrong.append(f"jobs can't be listed: {error}")
         try:
@@ -279,6 +282,19 @@ class Runner:
             self.around.tell(f"{name}: no longer protected; it has ended, or no policy selects it")
         used = {job for table in self._tables.values() for job in (*table.jobs, *table.running)}
         self._memories = {job: memory for job, memory in self._memories.items() if job in used}
+
+    def _notice_pods(self, jobs: Sequence[Job]) -> None:
+        """Take a job once when its pod is evicted, and once when its node is cordoned."""
+        notices = {
+            (job.id, job.incarnation, trigger)
+            for job in jobs
+            if (rules := self._rules.get(job.id)) and not rules.paused
+            for trigger in job.notices & rules.pod_triggers
+        }
+        for name, _, trigger in sorted(notices - self._pod_notices):
+            self.around.tell(f"notice: taking {name} ({trigger})")
+            self._tables[Task.TAKE].hurry(name, self.around.now())
+        self._pod_notices = notices
 
     def _remember(self, job: str, now: Now) -> JobMemory:
         if job not in self._memories:

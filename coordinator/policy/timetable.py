@@ -112,9 +112,13 @@ class Timetable:
         """This node will be preempted: every job whose policy says so is taken at once."""
         told = [job for job, watched in self.jobs.items() if watched.timing.on_notice]
         for job in told:
-            self.pasts[job] = self.pasts[job]._replace(noticed=True, retry=None, tries=0)
-            self._plan(job, now)
+            self.hurry(job, now)
         return told
+
+    def hurry(self, job: str, now: Now) -> None:
+        """Take a watched job at once."""
+        self.pasts[job] = self.pasts[job]._replace(noticed=True, retry=None, tries=0)
+        self._plan(job, now)
 
     def wakes(self) -> float | None:
         """Ticks at which :meth:`start_due` has an answer; None: not before something else happens."""

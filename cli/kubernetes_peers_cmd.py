@@ -1,0 +1,53 @@
+"""`cw-snapshot kubernetes-peers`: certificates and a cluster file for an agent's pod."""
+
+from __future__ import annotations
+
+import re
+import signal
+import sys
+import time
+from pathlib import Path
+
+import click
+
+from cw_snapshot.cli.command import command, note
+from cw_snapshot.cli.given_path import GivenPath
+from cw_snapshot.errors import ExitCode
+
+_NAME = r"[a-z0-9][a-z0-9.-]{0,252}"
+
+
+@command(
+    "kubernetes-peers",
+    ExitCode.UNREACHABLE,
+    meanings={ExitCode.UNREACHABLE: "with --join, the API server did not list the agents"},
+)
+@click.option("--service", required=True, metavar="NAMESPACE/NAME", help="The Service of the agents' pods.")
+@click.option("--join", metavar="NODE", help="Issue this node's certificates, write the file once, and exit.")
+@click.option(
+    "--authority", type=GivenPath(), metavar="DIR", help="With --join: has the CA's tls.crt and tls.key."
+)
+@click.argument("folder", type=GivenPath())
+def kubernetes_peers_command(service: str, join: str | None, authority: Path | None, folder: Path) -> None:
+    """Keep FOLDER/cluster.json in step with the agents' pods, until SIGTERM.
+
+    The DaemonSet in deploy/kubernetes runs it before and beside each agent. The log goes to stderr; --json
+    has no effect.
+    """
+    from cw_snapshot.coordinator.kubernetes.api import Api
+    from cw_snapshot.coordinator.kubernetes.certificates import issue
+    from cw_snapshot.coordinator.kubernetes.peers import Peers
+
+    if not re.fullmatch(f"{_NAME}/{_NAME}", service):
+        raise click.BadParameter(f"{service!r} is not NAMESPACE/NAME", param_hint="--service")
+    if join is not None and not re.fullmatch(_NAME, join):
+        raise click.BadParameter(f"{join!r} is not a node's name", param_hint="--join")
+    if (join is None) != (authority is None):
+        raise click.UsageError("Give both --join and --authority, or neither.")
+    namespace, name = service.split("/")
+    peers = Peers(Api.of_pod(), namespace, name, folder)
+    if join is None or authority is None:
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+        peers.follow(note)
+    issue(authority / "tls.crt", authority / "tls.key", join, folder)
+    peers.refresh(time.monotonic())

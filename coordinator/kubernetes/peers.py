@@ -1,0 +1,88 @@
+"""A cluster file that follows the agents' pods, by the EndpointSlices of their Service."""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, NoReturn
+
+from cw_snapshot.coordinator.kubernetes.api import Api, KubernetesApiError
+from cw_snapshot.coordinator.lead.cluster import SCHEMA
+
+_WATCH = timedelta(minutes=1)
+_REST = timedelta(seconds=2)
+"""Between two listings: in a rollout, every agent sees every change."""
+_LINGER = timedelta(minutes=5)
+"""How long a node stays listed without an agent's pod. Its jobs run on while that pod is replaced."""
+
+
+def addresses_of(slices: Any) -> dict[str, str]:
+    """HOST:PORT by node, from a discovery.k8s.io/v1 EndpointSliceList.
+
+    Agents that are not ready count, since their nodes may run jobs. A new pod wins over a terminating one.
+    """
+    found = []
+    for part in slices["items"]:
+        for endpoint in part.get("endpoints") or []:
+            address = ipaddress.ip_address(endpoint["addresses"][0])
+            host = f"[{address}]" if isinstance(address, ipaddress.IPv6Address) else address
+            stays = not endpoint.get("conditions", {}).get("terminating")
+            found.append((str(endpoint["nodeName"]), stays, f"{host}:{int(part['ports'][0]['port'])}"))
+    return {node: address for node, _, address in sorted(found)}
+
+
+class Peers:
+    """Keeps `cluster.json` in a folder that has the files of :mod:`certificates`."""
+
+    def __init__(self, api: Api, namespace: str, service: str, folder: Path) -> None:
+        self._api = api
+        self._path = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
+        self._selector = f"kubernetes.io/service-name={service}"
+        self._file = folder / "cluster.json"
+        self._seen: dict[str, float] = {}
+        self._nodes: dict[str, str] = {}
+
+    def refresh(self, now: float) -> str:
+        """Write the file; returns the list's resource version.
+
+        :param now: monotonic seconds.
+        :raises KubernetesApiError: the file stays as it was.
+        """
+        listed = self._api.get(
+            self._path,
+            lambda slices: (addresses_of(slices), str(slices["metadata"]["resourceVersion"])),
+            labelSelector=self._selector,
+        )
+        if listed is None:
+            raise KubernetesApiError(host=self._api.host, path=self._path, why="404 Not Found")
+        nodes, version = listed
+        self._seen |= dict.fromkeys(nodes, now)
+        for node in self._nodes.keys() - nodes.keys():
+            recent = now - self._seen[node] < _LINGER.total_seconds()
+            if recent and self._api.get(f"/api/v1/nodes/{node}", bool):
+                nodes[node] = self._nodes[node]
+        self._nodes, self._seen = nodes, {node: self._seen[node] for node in nodes}
+        identity = {"authority": "ca.pem", "certificate": "coordinator.pem", "key": "coordinator.key"}
+        draft = self._file.with_suffix(".new")
+        draft.touch(0o600)
+        draft.write_text(json.dumps({"schema": SCHEMA, **identity, "nodes": nodes}, indent=1))
+        draft.replace(self._file)
+        return version
+
+    def follow(self, tell: Callable[[str], None]) -> NoReturn:
+        """Refresh the file at every change, and outlast the API server's failures."""
+        told = ""
+        while True:
+            try:
+                version = self.refresh(time.monotonic())
+                self._api.wait_for_change(self._path, version, _WATCH, labelSelector=self._selector)
+                state = f"nodes with an agent: {len(self._nodes)}"
+            except KubernetesApiError as error:
+                state = str(error)
+            if state != told:
+                tell(told := state)
+            time.sleep(_REST.total_seconds())

@@ -1,0 +1,61 @@
+"""Adds what Kubernetes knows to the jobs that run in pods."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from cw_snapshot.coordinator.kubernetes.api import Api
+from cw_snapshot.coordinator.kubernetes.pods import Pod
+from cw_snapshot.coordinator.policy.rules import Job
+from cw_snapshot.errors import CwError
+
+_POD = "kubernetes.pod"
+"""The label that names a job's pod; of several, the first."""
+
+
+class PodFacts:
+    """Asks the API server. Its last answers apply while it is away, so that jobs stay protected."""
+
+    def __init__(self, api: Callable[[], Api] = Api.of_pod) -> None:
+        self._api = api
+        self._pods: dict[str, Pod | None] = {}
+        """By path in the API."""
+        self._cordoned: set[str] = set()
+
+    def add_to(self, jobs: Sequence[Job], tell: Callable[[str], None]) -> list[Job]:
+        """The jobs with `pod` and `notices`. Asks nothing if none runs in a pod."""
+        self._pods = {path: self._pods.get(path) for path in map(_path, jobs) if path}
+        if self._pods:
+            try:
+                self._ask(self._api())
+            except CwError as error:
+                tell(str(error))
+        return [self._described(job) for job in jobs]
+
+    def _ask(self, api: Api) -> None:
+        for path, known in self._pods.items():
+            # After `kubectl delete --force` a pod is gone before its processes are.
+            gone = replace(known, deleted=True) if known else None
+            self._pods[path] = api.get(path, Pod.from_json) or gone
+        cordoned = api.get(
+            "/api/v1/nodes",
+            lambda nodes: {node["metadata"]["name"] for node in nodes["items"]},
+            fieldSelector="spec.unschedulable=true",
+        )
+        self._cordoned = cordoned or set()
+
+    def _described(self, job: Job) -> Job:
+        pod = self._pods.get(_path(job))
+        if pod is None:
+            return job
+        notices = {"on_eviction"} if pod.deleted else set()
+        # The successor of a tolerant pod may land on the same node, and would be stopped again and again.
+        if self._cordoned & {pod.node, *job.hosts} and not pod.tolerates_cordon:
+            notices.add("on_drain")
+        return replace(job, pod=pod, notices=frozenset(notices))
+
+
+def _path(job: Job) -> str:
+    name = job.labels.get(_POD)
+    return f"/api/v1/namespaces/{job.namespace}/pods/{name}" if job.namespace and name else ""

@@ -1,0 +1,14 @@
+# The agents. docs/kubernetes.md shows the overlay that names your image and repository.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources: [namespace.yaml, rbac.yaml, agent.yaml, network.yaml, read-only-claim.yaml]
+configMapGenerator:
+  # CW_SNAPSHOT_* of docs/settings.md. A change replaces the agents' pods.
+  - name: settings
+    namespace: cw-snapshot
+    literals: [CW_SNAPSHOT_CLUSTER=/run/peers/cluster.json]
+  # The runners reload it, so it keeps its name.
+  - name: policy
+    namespace: cw-snapshot
+    files: [policy.yaml]
+    options: {disableNameSuffixHash: true}

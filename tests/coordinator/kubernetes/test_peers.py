@@ -1,0 +1,57 @@
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cw_snapshot.coordinator.kubernetes.api import Api, KubernetesApiError
+from cw_snapshot.coordinator.kubernetes.certificates import issue
+from cw_snapshot.coordinator.kubernetes.peers import Peers, addresses_of
+from cw_snapshot.coordinator.lead.cluster import Cluster
+from cw_snapshot.coordinator.protocol.tls import CertificateError
+
+SLICES = "/apis/discovery.k8s.io/v1/namespaces/ours/endpointslices"
+
+
+def slices(**nodes: str) -> Any:
+    endpoints = [{"nodeName": node, "addresses": [address]} for node, address in nodes.items()]
+    items = [{"ports": [{"port": 7431}], "endpoints": endpoints}, {"ports": None, "endpoints": None}]
+    return {"metadata": {"resourceVersion": "5"}, "items": items}
+
+
+def test_a_new_pod_wins_over_a_terminating_one() -> None:
+    listed = slices(a="127.0.0.2", b="::1")
+    old = {"nodeName": "a", "addresses": ["127.0.0.9"], "conditions": {"terminating": True}}
+    listed["items"][0]["endpoints"].append(old)
+    assert addresses_of(listed) == {"a": "127.0.0.2:7431", "b": "[::1]:7431"}
+
+
+def test_the_cluster_file_follows_the_pods(api: Api, answers: dict[str, Any], tmp_path: Path) -> None:
+    peers, file = Peers(api, "ours", "agents", tmp_path), tmp_path / "cluster.json"
+    answers[SLICES] = slices(moved="127.0.0.1", replaced="127.0.0.2", deleted="127.0.0.3")
+    peers.refresh(0)
+    answers |= {SLICES: slices(moved="127.0.0.4"), "/api/v1/nodes/replaced": {"kind": "Node"}}
+    peers.refresh(1)
+    assert Cluster.load(file).nodes == {"moved": "127.0.0.4:7431", "replaced": "127.0.0.2:7431"}
+    peers.refresh(1000)
+    answers[SLICES] = 500
+    with pytest.raises(KubernetesApiError):
+        peers.refresh(2000)
+    assert list(Cluster.load(file).nodes) == ["moved"]
+
+
+def test_certificates_serve_one_purpose_each(tmp_path: Path) -> None:
+    def openssl(line: str) -> bool:
+        return subprocess.run(["openssl", *line.split()], cwd=tmp_path, check=False).returncode == 0
+
+    assert openssl("req -x509 -newkey rsa:2048 -nodes -subj /CN=test -keyout tls.key -out tls.crt")
+    node = f"{'n' * 60}.example"  # too long for a common name
+    issue(tmp_path / "tls.crt", tmp_path / "tls.key", node, tmp_path)
+    assert openssl(f"verify -CAfile ca.pem -purpose sslserver -verify_hostname {node} node.pem")
+    assert openssl("verify -CAfile ca.pem -purpose sslclient coordinator.pem")
+    assert not openssl("verify -CAfile ca.pem -purpose sslclient node.pem")
+    assert (tmp_path / "coordinator.key").stat().st_mode & 0o077 == 0
+    with pytest.raises(CertificateError, match="not a self-signed CA"):
+        issue(tmp_path / "node.pem", tmp_path / "node.key", node, tmp_path)

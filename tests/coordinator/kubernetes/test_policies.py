@@ -1,0 +1,106 @@
+"""Policies for jobs in pods."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cw_snapshot.coordinator.kubernetes.api import Api
+from cw_snapshot.coordinator.kubernetes.pods import Pod
+from cw_snapshot.coordinator.policy.document import PolicyDocument, Selector
+from cw_snapshot.coordinator.policy.pod_facts import PodFacts
+from cw_snapshot.coordinator.policy.rules import Job, assign, selects
+from cw_snapshot.coordinator.policy.runner import Runner
+from tests.coordinator.policy.test_runner import World
+
+JOB = Job("nlp.llama", 0, 0.0, {"kubernetes.pod": "llama-x"}, namespace="nlp")
+PATH = "/api/v1/namespaces/nlp/pods/llama-x"
+
+
+def pod() -> Any:
+    labels = {"team": "speech", "jobset.sigs.k8s.io/jobset-name": "big"}
+    return {
+        "metadata": {"labels": labels, "ownerReferences": [{"kind": "Job", "name": "big-0"}]},
+        "spec": {"nodeName": "n1", "tolerations": [{"key": "nvidia.com/gpu", "operator": "Exists"}]},
+    }
+
+
+@pytest.mark.parametrize(
+    ("fields", "selected"),
+    [
+        ({}, True),
+        ({"namespace": ["vision", "n?p"], "pod_labels": {"team": "sp*"}, "pod_owner": "JobSet/big"}, True),
+        ({"pod_owner": ["Job/big-*"]}, True),
+        ({"namespace": "vision"}, False),
+        ({"pod_labels": {"tier": "*"}}, False),
+        ({"pod_owner": "Job/big"}, False),
+    ],
+)
+def test_selectors(fields: dict[str, Any], selected: bool) -> None:
+    selector = Selector(scheduler="kubernetes", **fields)
+    assert selects(selector, replace(JOB, pod=Pod.from_json(pod()))) is selected
+    assert selects(selector, replace(JOB, namespace="")) is False
+
+
+def test_selectors_that_could_never_match_are_refused() -> None:
+    with pytest.raises(ValueError, match="need `scheduler: kubernetes`"):
+        Selector(scheduler="slurm", namespace="nlp")
+    with pytest.raises(ValueError, match="KIND/NAME"):
+        Selector(scheduler="kubernetes", pod_owner="llama")
+
+
+def test_an_unknown_pod_does_not_fall_to_a_later_policy() -> None:
+    precious = {"name": "precious", "selector": {"scheduler": "kubernetes", "pod_labels": {"keep": "*"}}}
+    rest = {"name": "rest", "selector": {"job_id": "*"}}
+    document = PolicyDocument.model_validate({"version": 1, "policies": [precious, rest]})
+    assert not assign(document, [JOB])
+    assert assign(document, [replace(JOB, pod=Pod("n1"))])[JOB.id].policy == "rest"
+
+
+def test_notices(api: Api, answers: dict[str, Any]) -> None:
+    facts, spread = PodFacts(lambda: api), replace(JOB, hosts=("n1", "n2"))
+
+    def notices() -> list[frozenset[str]]:
+        return [job.notices for job in facts.add_to([JOB, spread], pytest.fail)]
+
+    answers |= {PATH: pod(), "/api/v1/nodes": {"items": [{"metadata": {"name": "n2"}}]}}
+    assert notices() == [set(), {"on_drain"}]
+    answers[PATH]["spec"]["tolerations"].append({"operator": "Exists"})
+    assert notices() == [set(), set()]
+    answers[PATH] = 404
+    assert notices()[0] == {"on_eviction"}
+    answers[PATH] = pod()
+    answers[PATH]["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
+    assert notices() == [{"on_eviction"}, {"on_eviction", "on_drain"}]
+
+
+def test_the_last_answers_apply_while_the_server_is_away(api: Api, answers: dict[str, Any]) -> None:
+    facts, told = PodFacts(lambda: api), list[str]()
+    answers[PATH] = pod()
+    before = facts.add_to([JOB], told.append)
+    answers[PATH] = 503
+    assert facts.add_to([JOB], told.append) == before != [JOB]
+    assert ["503 Service" in line for line in told] == [True]
+
+
+def test_other_jobs_need_no_server() -> None:
+    jobs = [replace(JOB, namespace="")]
+    assert PodFacts(pytest.fail).add_to(jobs, pytest.fail) == jobs
+
+
+def test_the_runner_takes_a_job_once_for_a_notice(tmp_path: Path) -> None:
+    drained = replace(JOB, notices=frozenset({"on_drain"}))
+    world = World(tmp_path, [drained, replace(JOB, id="other", notices=frozenset({"on_eviction"}))])
+    policy = "{name: pods, selector: {scheduler: kubernetes}, triggers: [on_drain]}"
+    world.file.write_text(f"version: 1\npolicies: [{policy}]")
+
+    async def test(_: Runner) -> None:
+        await world.until(lambda: world.begun and world.looks > 3)
+        assert world.begun == [(JOB.id, "notice")]
+        world.jobs = [replace(drained, incarnation=1)]
+        await world.until(lambda: len(world.begun) == 2)
+
+    world.run(test)

@@ -1,0 +1,160 @@
+"""A real Kubernetes on this machine: a control plane, and nodes with a kubelet and containerd each.
+
+It lives in namespaces and cgroups of its own (control.sh, node.sh), and ends with its first process.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+import yaml
+
+from cw_snapshot.lab import certificates
+
+T = TypeVar("T")
+
+PROGRAMS = Path(sys.prefix) / "kubernetes/bin"
+NODES = ("n1", "n2")
+PAUSE = "localhost/pause:test"
+_API = "10.93.0.1"
+_CONTAINERD = """
+version = 2
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "{pause}"
+restrict_oom_score_adj = true  # root may lack CAP_SYS_RESOURCE
+cni = {{bin_dir = "/usr/lib/cni", conf_dir = "{folder}/cni"}}
+"""
+_KUBELET = {
+    "apiVersion": "kubelet.config.k8s.io/v1beta1",
+    "kind": "KubeletConfiguration",
+    "authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}},
+    "authorization": {"mode": "AlwaysAllow"},
+    "protectKernelDefaults": True,
+    "makeIPTablesUtilChains": False,
+    "oomScoreAdj": 0,
+    "failSwapOn": False,
+    "resolvConf": "",
+    "volumePluginDir": "/var/lib/kubelet/volume-plugins",
+    "evictionHard": {"memory.available": "1Mi"},
+    "imageGCHighThresholdPercent": 100,
+    "localStorageCapacityIsolation": False,
+}
+
+
+def until(what: str, found: Callable[[], T | None], seconds: float = 240) -> T:
+    end = time.monotonic() + seconds
+    while not (value := found()):
+        assert time.monotonic() < end, f"waited in vain until {what}"
+        time.sleep(1)
+    return value
+
+
+class Kubernetes:
+    """The administrator's view of the cluster in `folder`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        path = f"{PROGRAMS}:/usr/sbin:/usr/bin:/sbin:/bin"
+        self.environment = {"PATH": path, "HOME": str(folder), "KUBECONFIG": str(folder / "kubeconfig")}
+
+    def run(self, *words: object, given: str = "") -> subprocess.CompletedProcess[str]:
+        enter = ["nsenter", "--net", "--target", (self.folder / "pid").read_text()]
+        command = [*enter, "kubectl", *map(str, words)]
+        return subprocess.run(
+            command, input=given, env=self.environment, capture_output=True, text=True, check=False
+        )
+
+    def kubectl(self, *words: object, given: str = "") -> str:
+        done = self.run(*words, given=given)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def apply(self, *objects: Any) -> None:
+        self.kubectl("apply", "-f", "-", given=yaml.safe_dump_all(objects))
+
+    def pods(self, namespace: str) -> list[Any]:
+        return list(json.loads(self.kubectl("get", "pods", "-n", namespace, "-o", "json"))["items"])
+
+
+def _own_cgroups() -> Iterator[Path]:
+    for line in Path("/proc/self/cgroup").read_text().splitlines():
+        _, controllers, path = line.split(":", 2)
+        hierarchy = Path("/sys/fs/cgroup", controllers.removeprefix("name=") or "unified")
+        assert hierarchy.exists(), "this test cluster needs cgroup v1"
+        yield hierarchy / path.lstrip("/")
+
+
+def _make_cgroup(path: Path) -> None:
+    path.mkdir()
+    for name in ("cpuset.cpus", "cpuset.mems"):
+        if (path / name).exists():
+            (path / name).write_text((path.parent / name).read_text())
+
+
+def _removed(cgroups: list[Path]) -> bool:
+    for top in cgroups:
+        for folder, _, _ in os.walk(top, topdown=False):
+            with suppress(OSError):  # its processes are still exiting
+                Path(folder).rmdir()
+    return not any(top.exists() for top in cgroups)
+
+
+def _configure(folder: Path) -> None:
+    certificates.make("kubernetes", {"api": _API}, folder / "pki")
+    token = secrets.token_hex()
+    (folder / "tokens.csv").write_text(f"{token},admin,1,system:masters\n")
+    server = {"server": f"https://{_API}", "certificate-authority": "pki/ca.pem"}
+    config = {
+        "clusters": [{"name": "test", "cluster": server}],
+        "users": [{"name": "admin", "user": {"token": token}}],
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
+        "current-context": "test",
+    }
+    (folder / "kubeconfig").write_text(json.dumps(config))
+    for number, name in enumerate(NODES, 1):
+        node = folder / name
+        (node / "cni").mkdir(parents=True)
+        ipam = {"type": "host-local", "subnet": f"10.92.{number}.0/24"}
+        bridge = {"type": "bridge", "isDefaultGateway": True, "ipam": ipam}
+        network = {"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]}
+        (node / "cni/pods.conflist").write_text(json.dumps(network))
+        (node / "containerd.toml").write_text(_CONTAINERD.format(pause=PAUSE, folder=node))
+        (node / "kubelet.json").write_text(json.dumps(_KUBELET))
+
+
+@contextmanager
+def running(folder: Path) -> Iterator[Kubernetes]:
+    """Start a cluster whose nodes have the archives in `folder`/images. Its logs stay in `folder`."""
+    assert PROGRAMS.exists(), "run scripts/kubernetes, which installs Kubernetes"
+    _configure(folder)
+    cluster, cgroups = Kubernetes(folder), []
+    for node in NODES:
+        own = [parent / f"cws-kubernetes-{os.getpid()}-{node}" for parent in _own_cgroups()]
+        for path in own:
+            _make_cgroup(path)
+        (folder / node / "cgroups").write_text("".join(f"{path}\n" for path in own))
+        cgroups += own
+    apart = ["setpriv", "--pdeathsig=KILL", "unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
+    command = [*apart, "bash", str(Path(__file__).with_name("control.sh")), str(len(NODES))]
+    with (folder / "cluster.log").open("w") as log:
+        first = subprocess.Popen(
+            command, cwd=folder, env=cluster.environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+        )
+    try:
+        (folder / "pid").write_text(str(first.pid))
+        until(f"the kubelets start ({log.name})", (folder / NODES[-1] / "kubelet.log").exists)
+        until("the nodes are ready", lambda: cluster.kubectl("get", "nodes").count(" Ready") == len(NODES))
+        yield cluster
+    finally:
+        first.kill()
+        first.wait()
+        until("the cluster has ended", lambda: _removed(cgroups))

@@ -1,0 +1,36 @@
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from tests.kubernetes import images
+from tests.kubernetes.cluster import NODES, Kubernetes, running
+from tests.kubernetes.deployment import Tenant, deploy
+
+
+@pytest.fixture(scope="package")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
+    folder = tmp_path_factory.mktemp("kubernetes")
+    images.build(folder / "images")
+    with running(folder) as started:
+        deploy(started)
+        yield started
+
+
+@pytest.fixture
+def tenant(cluster: Kubernetes) -> Iterator[Callable[[str], Tenant]]:
+    made: list[Tenant] = []
+
+    def make(prefix: str) -> Tenant:
+        made.append(Tenant(cluster, f"{prefix}-{secrets.token_hex(2)}"))
+        return made[-1]
+
+    yield make
+    print(cluster.run("logs", "-n", "cw-snapshot", "ds/agent", "--all-pods", "--tail=20").stdout)
+    for one in made:
+        print(cluster.run("logs", "-n", one.name, "-l", "team", "--prefix").stdout)
+        (one.data / "slow").unlink(missing_ok=True)
+        one.kubectl("delete", "jobs,pods", "--all", "--now", "--wait=false")
+    cluster.kubectl("uncordon", *NODES)

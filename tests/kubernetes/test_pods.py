@@ -1,0 +1,191 @@
+"""The shipped manifests on a real Kubernetes."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.kubernetes import images
+from tests.kubernetes.cluster import Kubernetes, until
+from tests.kubernetes.deployment import (
+    STEPS,
+    Tenant,
+    deploy,
+    host_folders,
+    losses,
+    name_of,
+    on_node,
+    wait_for_agents,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(900)]
+NewTenant = Callable[[str], Tenant]
+
+
+@cache
+def undisturbed(ranks: int) -> dict[str, list[str]]:
+    with tempfile.TemporaryDirectory() as out:
+        rank = f"{sys.executable} tests/jobs/exchange.py --out {out} --steps {STEPS}"
+        script = f"ip link set lo up; export WORLD_SIZE={ranks} MASTER_ADDR=127.0.0.1 MASTER_PORT=29500; "
+        script += "".join(f"RANK={number} {rank} & " for number in range(ranks)) + "wait"
+        subprocess.run(["unshare", "--net", "sh", "-c", script], cwd=images.CHECKOUT, check=True)
+        assert len(losses(Path(out))["losses.0"]) > STEPS
+        return losses(Path(out))
+
+
+def assert_continued(team: Tenant, ranks: int = 1) -> None:
+    assert team.finish() == ["done"] * ranks
+    assert losses(team.data) == undisturbed(ranks)
+
+
+def exit_codes(team: Tenant) -> list[int]:
+    return [
+        p["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"] for p in team.pods("Failed")
+    ]
+
+
+def node_of(pod: Any) -> str:
+    return str(pod["spec"]["nodeName"])
+
+
+def replace_agents(cluster: Kubernetes) -> None:
+    cluster.kubectl("rollout", "restart", "-n", "cw-snapshot", "daemonset/agent")
+    wait_for_agents(cluster)
+
+
+def test_the_next_pod_goes_on_and_outlives_its_agent(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team = tenant("deleted")
+    cluster.apply(team.example("job.yaml"))
+    first = team.training()
+    team.kubectl("delete", "pod", name_of(first[0]))
+    second = team.training(after=first)
+    replace_agents(cluster)
+    assert name_of(team.training()[0]) == name_of(second[0])
+    team.kubectl("delete", "pod", name_of(second[0]))
+    team.training(after=second)
+    assert_continued(team)
+
+
+def test_a_drain_moves_the_job_to_another_node(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team = tenant("drained")
+    cluster.apply(team.example("job.yaml"))
+    first = team.training()
+    cluster.kubectl("drain", node_of(first[0]), "--ignore-daemonsets", "--delete-emptydir-data")
+    assert node_of(team.training(after=first)[0]) != node_of(first[0])
+    assert_continued(team)
+
+
+def test_a_policy_saves_the_job_of_a_cordoned_node(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team = tenant("cordoned")
+    cluster.apply(team.example("job.yaml"))
+    first = team.training()
+    cluster.kubectl("cordon", node_of(first[0]))
+    assert node_of(team.training(after=first)[0]) != node_of(first[0])
+    assert exit_codes(team) == [75]
+    assert_continued(team)
+
+
+def test_a_policy_saves_an_evicted_pod_before_sigterm(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team = tenant("evicted")
+    job = team.example("job.yaml")
+    container = job["spec"]["template"]["spec"]["containers"][0]
+    container["command"] = ["/cws/cw-standby", "--job-id", "llama", "--"]
+    container["lifecycle"] = {"preStop": {"exec": {"command": ["sleep", "110"]}}}
+    cluster.apply(job)
+    first = team.training()
+    team.kubectl("delete", "pod", name_of(first[0]))
+    team.training(after=first)
+    assert_continued(team)
+
+
+def test_another_namespace_gets_nothing(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team, others = tenant("owner"), tenant("other")
+    cluster.apply(team.example("job.yaml"))
+    node = node_of(team.training()[0])
+    team.kubectl("delete", "job", "llama", "--cascade=foreground")
+    on_node(cluster, node, "show", f"latest:{team.name}.llama")
+    cluster.apply(others.example("job.yaml"))
+    others.training()
+    assert others.finish() == ["begun", "done"]
+
+
+def test_the_claim_is_read_only(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team = tenant("claim")
+    job = team.example("job.yaml")
+    spec = job["spec"]["template"]["spec"]
+
+    def refusal() -> str:
+        pod = {"apiVersion": "v1", "kind": "Pod", "metadata": job["metadata"], "spec": spec}
+        return cluster.run("create", "--dry-run=server", "-f", "-", given=yaml.safe_dump(pod)).stderr
+
+    cluster.apply(job)
+    mounts = "import os; print(os.statvfs('/cws').f_flag & os.ST_RDONLY)"
+    assert team.kubectl("exec", name_of(team.training()[0]), "--", "python3", "-c", mounts) == "1\n"
+    spec["containers"][0]["volumeMounts"][0]["subPath"] = "new"
+    assert "without a subPath" in refusal()
+    del spec["volumes"][0]["persistentVolumeClaim"]["readOnly"]
+    assert "needs `readOnly: true`" in refusal()
+
+
+def test_four_capabilities_suffice_inside_a_pod(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team = tenant("inside")
+    cluster.kubectl("label", "namespace", team.name, "pod-security.kubernetes.io/enforce-")
+    job = team.example("job.yaml")
+    pod, repository = job["spec"]["template"]["spec"], str(cluster.folder / "repository")
+    container, (volumes, mounts) = pod["containers"][0], host_folders([*images.AGENT_MOUNTS, repository])
+    del pod["securityContext"], container["command"]
+    pod["volumes"] += volumes
+    container["volumeMounts"] += mounts
+    container["image"] = images.AGENT
+    count = "echo begun; n=0; while [ -e /data/slow ]; do n=$((n+1)); echo $n >>/data/losses.0; sleep 1; done"
+    container["args"] = ["resume-or-run", "--repo", repository, "--job-id", team.name, "--on-signal", "TERM"]
+    container["args"] += ["--grace", "110s", "--", "sh", "-c", f"{count}; echo done"]
+    container["securityContext"] = {
+        "capabilities": {"add": ["SYS_ADMIN", "SYS_PTRACE", "NET_ADMIN", "SYS_TIME"]},
+        "seccompProfile": {"type": "Unconfined"},
+    }
+    cluster.apply(job)
+    first = team.training()
+    team.kubectl("delete", "pod", name_of(first[0]))
+    team.training(after=first)
+    assert team.finish() == ["done"]
+
+
+@pytest.mark.parametrize("components", [[], ["least-privilege"]], ids=["privileged", "least"])
+def test_two_pods_go_on_at_new_addresses(
+    cluster: Kubernetes, tenant: NewTenant, components: list[str]
+) -> None:
+    deploy(cluster, *components)
+    team = tenant("pair")
+    job = team.example("jobset.yaml")
+    apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"team": "nlp"}}}
+    spec = job["spec"]["template"]["spec"]
+    spec["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}}
+    cluster.apply(job)
+    first = team.training(2)
+    team.kubectl("delete", "pod", name_of(first[1]))
+    assert until("the other pod ends", lambda: exit_codes(team)) == [75]
+    # From here on, what JobSet's controller does.
+    team.kubectl("wait", "--for=condition=Failed", "job/mixtral")
+    reasons = team.kubectl("get", "job/mixtral", "-o", "jsonpath={.status.conditions[*].reason}")
+    assert set(reasons.split()) == {"PodFailurePolicy"}
+    team.kubectl("delete", "job/mixtral", "--cascade=foreground")
+    cluster.apply(job)
+    second = team.training(2)
+    assert len({pod["status"]["podIP"] for pod in first + second}) == 4
+    # Again with new agents, with SIGTERM for both pods at once, and onto one node.
+    replace_agents(cluster)
+    team.training(2)
+    team.kubectl("delete", "job/mixtral", "--cascade=foreground")
+    spec |= {"affinity": {}, "nodeSelector": {"kubernetes.io/hostname": node_of(second[1])}}
+    cluster.apply(job)
+    team.training(2)
+    assert_continued(team, 2)
