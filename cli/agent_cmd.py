@@ -61,6 +61,10 @@ def agent_command(
 
         recover_dead_operations()
     try:
+        if user_socket:
+            from cw_snapshot.cli import user_service
+
+            user_service.offer(user_socket, context.settings, context.config)
         if standby_dir:
             from cw_snapshot.coordinator.standby.service import offer
 

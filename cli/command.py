@@ -18,6 +18,7 @@ import click
 from cw_snapshot.cli.given_path import GivenPath
 from cw_snapshot.cli.streams import Output
 from cw_snapshot.cli.tables import printable
+from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.coordinator.state import make_private, require_root
 from cw_snapshot.coordinator.state_rights import secure_state_dir
@@ -59,14 +60,19 @@ class Context:
 
     def store(self) -> JobRecords:
         from cw_snapshot.coordinator.records.cluster_records import JobRecords
+        from cw_snapshot.coordinator.records.own_jobs import OwnJobs
 
         require_root()
         secure_state_dir(make_private(self.settings.state_dir))
+        if (uid := acting.ordinary_user()) is not None:
+            return OwnJobs(self.settings.state_dir, uid)
         return JobRecords(self.settings.state_dir)
 
     def repository(self) -> Repository:
         from cw_snapshot.cli.passphrases import ask_passphrase, can_ask
         from cw_snapshot.coordinator.opening import open_repository
+        from cw_snapshot.coordinator.records import audit
+        from cw_snapshot.coordinator.records.own_snapshots import OwnSnapshots
         from cw_snapshot.storage.errors import KeyNeededError
 
         require_root()
@@ -76,8 +82,10 @@ class Context:
             if not can_ask():
                 raise
             repository = open_repository(self.settings, [ask_passphrase(str(self.settings.repository))])
+        if (uid := acting.ordinary_user()) is not None:
+            repository = OwnSnapshots(repository, uid)
         repository.warn = lambda problem: note(f"warning: {problem}")
-        return repository
+        return audit.watch(self.settings, repository)
 
     def cluster(self) -> Cluster:
         from cw_snapshot.coordinator.lead.cluster import Cluster, NoClusterError
@@ -237,6 +245,8 @@ def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[...
             as_json = values.pop("json")
             if (output := click.get_current_context().find_object(Output)) is not None:
                 output.as_json = as_json
+                if os.geteuid() != 0 and (status := _ask_agent(output)) is not None:
+                    return status
             context = Context(load_settings(os.environ, overrides, config), as_json, config)
             if os.geteuid() == 0:
                 secure_state_dir(context.settings.state_dir)
@@ -253,6 +263,15 @@ def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[...
         return wrapped
 
     return decorate
+
+
+def _ask_agent(output: Output) -> int | None:
+    """Run an ordinary user's command through the agent; None if that is not possible."""
+    from cw_snapshot.cli import user_client, user_rules
+
+    words = arguments()
+    path = user_client.find_socket() if words and words[0] in user_rules.ALLOWED else None
+    return user_client.ask(path, words, output) if path else None
 
 
 def report_error(error: CwError, *, as_json: bool) -> int:

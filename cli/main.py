@@ -91,6 +91,7 @@ def run(receive: Callable[[object], None] | None = None) -> int:
     raise_descriptor_limit()
     given = arguments()
     output = make_streams_safe()
+    output.wanted = receive is not None
     status = _status(given, output)
     if receive:
         receive(output.result)

@@ -127,6 +127,7 @@ def prune_command(
     period may lose its snapshot; the job is never harmed. To free space at once, make sure that nothing else
     uses the repository, and run `repo prune --alone --grace 0`.
     """
+    from cw_snapshot.coordinator.records import audit
     from cw_snapshot.storage.prune import PruneOptions, prune
 
     options = PruneOptions(
@@ -143,7 +144,12 @@ def prune_command(
     repository = context.repository()
     if job is not None and not repository.list_snapshots(job):
         raise SnapshotNotFoundError(token=f"latest:{job}")
-    result = prune(repository, options, told=note)
+    what = {"job": job, "repository": repository.backend.location, "options": {"dry_run": dry_run}}
+    with audit.action(context.settings, "prune", **what) as line:
+        result = prune(repository, options, told=note)
+        line["deleted_packs"] = result.deleted
+        if result.problems:
+            line |= audit.outcome_of(result.problems[0])
     versioned = bool(result.deleted or result.condemned) and repository.backend.keeps_deleted()
     document = {
         "dry_run": dry_run,

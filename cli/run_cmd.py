@@ -10,6 +10,7 @@ import click
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.start_options import start_options, tell_start
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs import JobState
 from cw_snapshot.coordinator.records.stopping import wait
 from cw_snapshot.errors import CwError, ExitCode, UsageError
@@ -63,7 +64,8 @@ def run_command(
     if interface is not None:
         raise UsageError(what="--interface chooses among those of --nodes; give both")
     _refuse_if_on_nodes(context, request.job)
-    record = start_job(store, request, environment)
+    with audit.action(context.settings, "run", job=request.job):
+        record = start_job(store, request, environment)
     _warn_without_criu(record.id)
     document = {"job": record.id, "incarnation": record.incarnation, "pid": record.init, "log": record.log}
     started = f"{record.id} runs below pid {record.init}, log {record.log}"
@@ -114,7 +116,8 @@ def _on_nodes(
 
     cluster = context.cluster()
     jobs = context.store().cluster
-    job = cluster_jobs.start(cluster, jobs, request, nodes, environment, interface)
+    with audit.action(context.settings, "run", job=request.job, nodes=nodes):
+        job = cluster_jobs.start(cluster, jobs, request, nodes, environment, interface)
     document = {"job": job.id, "incarnation": job.incarnation, "nodes": job.nodes}
     context.emit("run", document, lambda: click.echo(f"{job.id} runs on {', '.join(job.nodes)}"))
     if not wait_for_end:

@@ -11,6 +11,7 @@ import click
 
 from cw_snapshot.cli.command import Context, absolute, note
 from cw_snapshot.cli.nodes_option import NodeNames
+from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.node.job_input import input_of
 from cw_snapshot.coordinator.node.job_secrets import withheld
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment
@@ -70,13 +71,16 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
             passed = parse_variables(pass_env) if pass_env else context.settings.pass_env
         except ValueError as error:
             raise UsageError(what=f"--pass-env: {error}") from error
+        folder = Path()
+        if around := acting.surroundings:
+            user, folder = str(acting.ordinary_user()), Path(f"/proc/self/fd/{around.folder}").readlink()
         request = StartRequest(
             job=check_identity("job id", job_id),
             command=cmd,
             labels=parse_labels(labels),
             nproc_per_node=nproc_per_node,
             user=user,
-            folder=absolute(Path()),
+            folder=absolute(folder),
             gpu=gpu,
             stdin=input_of(),
             pass_env=passed,

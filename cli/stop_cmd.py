@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
+from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs import to_json
 from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
 from cw_snapshot.coordinator.records.stopping import stop
@@ -39,11 +43,18 @@ def stop_command(context: Context, grace: str | None, assume_dead: tuple[str, ..
         limit = deadlines.STOP_GRACE if grace is None else parse_duration(grace)
     except ValueError as error:
         raise UsageError(what=f"--grace: {error}") from error
+    context.store()
+    with audit.action(context.settings, "stop", job=job):
+        _stop(context, job, limit, assume_dead)
+
+
+def _stop(context: Context, job: str, limit: timedelta, assume_dead: tuple[str, ...]) -> None:
     store = context.store()
     if (operation := running_restore(context.settings.state_dir, job)) is not None:
         raise JobIsRestoredError(job=job, operation=operation)
     known = store.on_nodes(job)
-    if known is not None or (context.settings.cluster is not None and not store.knows(job)):
+    search = context.settings.cluster is not None and acting.ordinary_user() is None
+    if known is not None or (search and not store.knows(job)):
         from cw_snapshot.coordinator.lead.cluster_jobs import end
 
         trees = end(job, known.nodes if known else [], context.cluster(), limit, assume_dead)

@@ -53,6 +53,8 @@ class Output:
     """Whether the command was asked for JSON; None: it could not be parsed."""
     result: object = None
     """The command's result or its error, for the Python API."""
+    wanted: bool = False
+    """Somebody reads `result`."""
 
     def end(self) -> OSError | None:
         """Flush buffered output, and discard anything that threads print later.

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
+from cw_snapshot.coordinator import acting
 from cw_snapshot.snapshot.kernel import procfs
 
 JOB = "slurm.job"
@@ -59,12 +60,12 @@ def started_again(environment: Mapping[str, str]) -> bool:
 
 
 def step_daemon() -> int | None:
-    """Pid of the slurmstepd below which we run; None outside of Slurm.
+    """Pid of the slurmstepd below which we, or the user we serve, run; None outside of Slurm.
 
     It exits once all the step's processes that Slurm tracks have exited. A job's tree is detached and in none
     of the step's process groups, so Slurm finds it only through cgroups (ProctrackType=proctrack/cgroup).
     """
-    for ancestor in procfs.ancestors(os.getpid()):
+    for ancestor in procfs.ancestors(acting.surroundings.pid if acting.surroundings else os.getpid()):
         with suppress(procfs.ProcessGoneError):
             if procfs.read_stat(ancestor).comm == "slurmstepd":
                 return ancestor

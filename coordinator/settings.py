@@ -21,6 +21,7 @@ from cw_snapshot.storage.compression import Compression
 from cw_snapshot.storage.given_path import given_path
 
 CONFIG_FILE = Path("/etc/cw-snapshot/config.yaml")
+USER_SOCKET = Path("/run/cw-snapshot/agent.sock")
 _PREFIX = "CW_SNAPSHOT_"
 _MOST_THREADS = 1024
 _MOST_KEPT = 1_000_000
@@ -179,6 +180,14 @@ class Settings:
     """0 to 4; 4 logs every step and makes pauses longer."""
     pass_env: tuple[str, ...] = ()
     """Names or patterns of variables that jobs inherit although they may open the store."""
+    socket: Path = USER_SOCKET
+    """Where the commands of ordinary users find the agent."""
+    user_nodes: bool = False
+    """Ordinary users may restore their jobs on any nodes of the cluster, past any scheduler."""
+    audit_file: Path | None = None
+    """Gets the audit trail; None for audit.jsonl in the state directory."""
+    audit_socket: str = ""
+    """syslog's socket, which gets it too; empty for none. :func:`load_settings` defaults to /dev/log."""
 
     def to_json(self) -> dict[str, Any]:
         """The settings as stored in records. The repository's URL may hold a password."""
@@ -240,6 +249,10 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "keep_operations_for": parse_duration,
     "criu_log_level": _parse_log_level,
     "pass_env": parse_variables,
+    "socket": _absolute,
+    "user_nodes": _parse_switch,
+    "audit_file": _optional_path,
+    "audit_socket": lambda text: str(_optional_path(text) or ""),
 }
 
 
@@ -255,7 +268,7 @@ def load_settings(
         if variable in environment:
             values[known.name] = environment[variable], variable
     values |= {name: (value, _flag(name)) for name, value in overrides.items() if value is not None}
-    return Settings(**_parsed(values))
+    return Settings(**_parsed({"audit_socket": ("/dev/log", "the default"), **values}))
 
 
 def _config_file(environment: Mapping[str, str]) -> Path:

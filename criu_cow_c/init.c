@@ -119,6 +119,16 @@ static int offer_stdio(void)
 	return 0;
 }
 
+/* An ordinary user's variables come with a prefix, so that LD_PRELOAD and its like mean nothing to root. */
+static void unwrap_environment(void)
+{
+	static const char prefix[] = "CW_SNAPSHOT_FOR_JOB_";
+
+	for (char **variable = environ; *variable; variable++)
+		if (!strncmp(*variable, prefix, sizeof(prefix) - 1))
+			*variable += sizeof(prefix) - 1;
+}
+
 static _Noreturn void become_command(const struct options *o, int report)
 {
 	sigset_t none;
@@ -145,6 +155,8 @@ static _Noreturn void become_command(const struct options *o, int report)
 		if (o->set_user && (setgroups(o->groups, o->group) || setresgid(o->gid, o->gid, o->gid) ||
 				    setresuid(o->uid, o->uid, o->uid)) && (what = "setuid"))
 			goto failed;
+		if (o->set_user)
+			unwrap_environment();
 	}
 	execvp(o->command[0], o->command);
 failed:;

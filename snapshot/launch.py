@@ -9,7 +9,7 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -147,6 +147,7 @@ def launch_job(
     user: User | None = None,
     allow_io_uring: bool = False,
     until: int | None = None,
+    confine: Callable[[], None] | None = None,
 ) -> Launched:
     """Start a job's tree.
 
@@ -155,12 +156,18 @@ def launch_job(
     :param status: file that cw-init writes when the job has ended.
     :param stdin: the file that is our own stdin: the job opens it, too. With None the job has no input.
     :param until: the job is killed when the process with this pid exits.
+    :param confine: for a job that an ordinary user starts: runs before cw-init. That runs as root, so it
+        then gets the environment under other names, and passes it on once the job has become `user`.
     """
     options = [*_outputs(command[0], status, log), *_until(until)]
     if user is not None:
         options += [f"--uid={user.uid}", f"--gid={user.gid}", f"--groups={','.join(map(str, user.groups))}"]
     if allow_io_uring:
         options.append("--allow-io-uring")
+    if confine is not None:
+        assert user is not None
+        wrapped = {k if k == "PATH" else f"CW_SNAPSHOT_FOR_JOB_{k}": v for k, v in environment.items()}
+        return _start("run", options, command, env=wrapped, cwd=folder, preexec_fn=confine)
     if stdin is None:
         return _start("run", options, command, env=dict(environment), cwd=folder)
     return _start("run", [*options, f"--stdin={stdin}"], command, env=dict(environment), cwd=folder, stdin=0)

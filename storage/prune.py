@@ -246,8 +246,13 @@ class _Prune:
         """Delete the snapshots that the rules expire. Returns whether any remains."""
         going = [verdict.ref for verdict in self._result.verdicts if not verdict.stays]
         for ref in going:
-            if not pins.is_pinned(self._repository, ref) and self._delete(ref.name):  # pinned a moment ago
-                self._result.removed.append(ref)
+            if pins.is_pinned(self._repository, ref):  # a moment ago
+                continue
+            with self._repository.deleting(ref) as record:
+                if self._delete(ref.name):
+                    self._result.removed.append(ref)
+                else:
+                    record["outcome"] = "retained"
         return len(self._result.removed) < len(going)
 
     def _delete_due(self, view: View, plan: PrunePlan) -> set[str]:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -70,6 +70,9 @@ class Repository:
         """Everything stored passes through it."""
         self.warn: OnDamage = lambda _: None
         """Called for non-fatal damage."""
+        self.deleting: Callable[[SnapshotRef], AbstractContextManager[dict[str, Any]]]
+        self.deleting = lambda _: nullcontext({})
+        """Surrounds each deletion of a snapshot. Yields a record, whose `outcome` may be set."""
 
     @classmethod
     def init(
@@ -283,7 +286,8 @@ class Repository:
         """
         if self.backend.head(ref.name) is None:
             raise SnapshotNotFoundError(token=f"{ref.job}/{ref.snapshot}")
-        self.backend.delete(ref.name)
+        with self.deleting(ref):
+            self.backend.delete(ref.name)
         self.backend.delete(layout.mark_name(ref.job, ref.snapshot))
 
     def _latest(self, token: str) -> SnapshotRef:

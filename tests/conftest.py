@@ -17,6 +17,9 @@ from tests.shared import shared
 
 _CHOSEN = pytest.StashKey[Variant]()
 
+# Tests stay away from this machine's syslog and agent.
+os.environ |= {"CW_SNAPSHOT_AUDIT_SOCKET": "", "CW_SNAPSHOT_SOCKET": "/nonexistent/agent.sock"}
+
 # A busy machine is slow, and that is no fault of what is tested.
 settings.register_profile("unhurried", parent=settings(), deadline=None)
 settings.load_profile("unhurried")

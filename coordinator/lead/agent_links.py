@@ -70,7 +70,7 @@ class NodeLinks(Links):
 
     async def _start(self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin]) -> None:
         for member, client in clients.items():
-            call = service.operate(client.channel)()
+            call = service.operate(client.channel)(metadata=client.metadata)
             self._outboxes[member].put_nowait(wire.ToNode(begin=begins[member]))
             for work in (self._speak(call, member), self._listen(call, member, client)):
                 self._tasks.add(asyncio.create_task(work))  # a loop has only weak references to its tasks

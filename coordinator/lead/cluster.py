@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.protocol.tls import Identity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
+from cw_snapshot.coordinator.records.requester import origin, who
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.given_path import given_path
 
@@ -127,6 +128,7 @@ class AgentClient:
     def __init__(self, node: str, address: str, credentials: grpc.ChannelCredentials) -> None:
         self.node = node
         self.address = address
+        self.metadata = ((service.WHO, json.dumps(origin() | who())),)
         # The certificate must be this node's, not just any from the same authority.
         name = ("grpc.ssl_target_name_override", node)
         # https_proxy is set for traffic leaving the cluster; gRPC would send calls to agents there too.
@@ -183,7 +185,9 @@ class AgentClient:
         :raises RemoteError: the call failed on the node."""
 
         async def called() -> Any:
-            return await service.call(self.channel, name)(request, timeout=limit.total_seconds())
+            return await service.call(self.channel, name)(
+                request, timeout=limit.total_seconds(), metadata=self.metadata
+            )
 
         try:
             return wait_for(called())
@@ -196,6 +200,8 @@ class AgentClient:
         details = call.details() or ""
         if call.code() is grpc.StatusCode.FAILED_PRECONDITION:
             return remote_errors.from_text(details, self.node)
+        if call.code() is grpc.StatusCode.UNIMPLEMENTED:
+            details += " (the agent is too old for this call)"
         return NodeUnreachableError(node=self.node, address=self.address, why=_why(details))
 
 

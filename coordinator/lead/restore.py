@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import RESTORE, Barrier, Phase
 from cw_snapshot.coordinator.protocol.orders import Readdressing, RestoreOrder
 from cw_snapshot.coordinator.records.jobs import JobOutOfSightError
+from cw_snapshot.coordinator.records.owners import owner_of_commit
 from cw_snapshot.coordinator.records.presence import is_locked, lives
 from cw_snapshot.coordinator.signals import ignore_signals
 from cw_snapshot.errors import CwError, ExitCode, UsageError
@@ -61,6 +62,8 @@ def restore(
         "assume_dead": list(request.assume_dead),
     }
     details = None if plan_only else {"snapshot": commit.snapshot, "options": options}
+    if details:
+        details["owner"] = owner_of_commit(commit)
     report = RestoreReport(commit.job, commit.snapshot, site.in_cluster)
     with site.session("restore", commit.job, details, progress):
         try:

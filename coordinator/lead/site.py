@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
@@ -23,8 +23,10 @@ from cw_snapshot.coordinator.protocol.links import Facts, Links
 from cw_snapshot.coordinator.protocol.orders import Order
 from cw_snapshot.coordinator.records.cluster_records import JobRecords
 from cw_snapshot.coordinator.records.operations import Operation, operation
+from cw_snapshot.coordinator.records.owners import ROOT, owner_of
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import interruptible
+from cw_snapshot.errors import CwError
 from cw_snapshot.storage.commit import Commit
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.repository import Repository
@@ -89,11 +91,22 @@ class Site(ABC):
             self._held.enter_context(interruptible())
             if details is not None:
                 known = {"repository": repository_name(self.settings), "settings": self.settings.to_json()}
+                known["owner"] = details.get("owner") or self._owner(job, details)
                 nodes = self.nodes if self.in_cluster else None
                 self.op = self._held.enter_context(
                     operation(self.settings, kind, job, details | known, nodes=nodes)
                 )
             yield
+
+    def _owner(self, job: str, details: Facts) -> str:
+        """The owner of a job that runs, who may see the operation's record."""
+        with suppress(CwError):
+            if self.in_cluster:
+                return owner_of(known) if (known := self.store.cluster.find(job)) else ROOT
+            record = self.store.find(job).record
+            if record.root_pid == details.get("root"):  # `take --pid` may use any name
+                return owner_of(record)
+        return ROOT
 
     def stage(self, name: str) -> None:
         """Show and record the start of a stage."""

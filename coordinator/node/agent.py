@@ -11,14 +11,17 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import asdict
 from datetime import timedelta
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import grpc
 
+from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.node import links
 from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
 from cw_snapshot.coordinator.node.logs import read_log
@@ -33,14 +36,15 @@ from cw_snapshot.coordinator.protocol.verdicts import Verdict
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.frames import Frames
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs import (
     JobNotFoundError,
     JobState,
     JobStore,
     JobView,
-    tree_store,
     tree_stores,
 )
+from cw_snapshot.coordinator.records.own_jobs import trees_for
 from cw_snapshot.coordinator.records.standbys import Standbys, pid_of
 from cw_snapshot.coordinator.records.stopping import stop
 from cw_snapshot.coordinator.settings import Settings
@@ -54,6 +58,8 @@ _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
 _S3 = ("cw_snapshot.storage.s3_open",)
 _WARM_AFTER = timedelta(seconds=5)
 """Not at once: a lab starts many agents together, and may never use some."""
+_caller: ContextVar[dict[str, Any]] = ContextVar("caller")
+"""Who has made the call that this thread answers."""
 _STATES = {
     JobState.RUNNING: wire.JobFacts.RUNNING,
     JobState.ENDED: wire.JobFacts.ENDED,
@@ -109,11 +115,26 @@ class Agent:
         self._settings = settings
         self._epochs = Epochs(settings.state_dir / "epochs.json")
         environment = {**os.environ, "CW_SNAPSHOT_STATE_DIR": str(settings.state_dir)}
+        environment |= {name: value for name, value in settings.to_environment().items() if "_AUDIT_" in name}
         self.workers = Workers([sys.executable, *_WORKER], node, environment)
         self._under_way: list[wire.Begin] = []
         """The Begin messages of running operations."""
         self._standbys = Standbys(settings.state_dir)
         self.moves = MoveWatch(settings.state_dir)
+
+    def admit(self, call: str, context: grpc.ServicerContext) -> dict[str, Any]:
+        """Who calls, from where, and for whom.
+
+        :raises NotCoordinatorError: that caller may not.
+        """
+        caller = {"via": "agent", "address": context.peer()}
+        try:
+            _check_caller(context)
+        except NotCoordinatorError as error:
+            audit.denied(self._settings, call, error, who=caller)
+            raise
+        told = json.loads(dict(context.invocation_metadata()).get(service.WHO, "{}"))
+        return {**caller, **told, "address": caller["address"]}
 
     def describe(self, request: wire.DescribeRequest) -> wire.NodeFacts:
         return wire.NodeFacts(
@@ -171,7 +192,8 @@ class Agent:
         other = request.incarnation and found.incarnation != request.incarnation
         if found.state == wire.JobFacts.UNKNOWN or other:
             return found
-        facts = _facts(stop(store, request.job, grace))
+        with audit.action(self._settings, "stop", job=request.job, nodes=[self._node], who=_caller.get({})):
+            facts = _facts(stop(store, request.job, grace))
         self.forget_old_addresses()
         return facts
 
@@ -218,7 +240,7 @@ class Agent:
             return False
 
     def _store(self, tree: int) -> JobStore:
-        return tree_store(self._settings.state_dir, tree)
+        return trees_for(self._settings.state_dir, tree, acting.ordinary_user(_caller.get({})))
 
     def operate(
         self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext
@@ -229,7 +251,7 @@ class Agent:
         end of the call, grpc.aio reports an internal error instead of our status (aio/_call.py, `_write`).
         """
         try:
-            _check_caller(context)
+            caller = self.admit("operate", context)
             first = next(messages)
         except StopIteration:
             return
@@ -252,6 +274,7 @@ class Agent:
                 seen = self._epochs.newest(tree)
                 raise OldEpochError(epoch=begin.epoch, job=begin.job, seen=seen)
         except Exception as error:  # a full disk, for example
+            audit.denied(self._settings, begin.WhichOneof("kind") or "", error, job=begin.job, who=caller)
             why = remote_errors.to_text(error)
             yield wire.FromNode(vote=wire.Vote(epoch=begin.epoch, phase=Phase.ABORT, yes=False, json=why))
             _drain(messages)
@@ -262,6 +285,7 @@ class Agent:
         frames = Frames(ours)
         with theirs:
             worker = self.workers.start(theirs, _S3 if begin.repository.startswith("s3://") else ())
+        frames.send(wire.ToNode(reply=json.dumps(caller)))
         frames.send(first)
         forwarding = threading.Thread(target=_forward, args=(messages, frames), daemon=True)
         forwarding.start()
@@ -328,10 +352,10 @@ def _tell(context: grpc.ServicerContext, error: BaseException) -> None:
     context.set_details(remote_errors.to_text(error))
 
 
-def _guarded(method: Callable[[Any], Any]) -> Callable[[Any, grpc.ServicerContext], Any]:
+def _guarded(agent: Agent, method: Callable[[Any], Any]) -> Callable[[Any, grpc.ServicerContext], Any]:
     def answer(request: Any, context: grpc.ServicerContext) -> Any:
         try:
-            _check_caller(context)
+            _caller.set(agent.admit(method.__name__, context))
             return method(request)
         except Exception as error:
             context.abort(grpc.StatusCode.FAILED_PRECONDITION, remote_errors.to_text(error))
@@ -348,7 +372,10 @@ def serve(agent: Agent, address: str, identity: Identity, ready: Callable[[], No
     recover_dead_operations()
     server = grpc.server(
         ThreadPoolExecutor(_THREADS, "call"),
-        handlers=[service.handler(agent, _guarded)],
+        handlers=[
+            service.handler(agent, partial(_guarded, agent), name)
+            for name in (service.SERVICE, service.FOR_USERS)
+        ],
         options=[*service.KEEPALIVE, ("grpc.so_reuseport", 0)],
     )
     try:

@@ -178,6 +178,14 @@ def _listen(path: Path) -> socket.socket:
     return listener
 
 
+def _counted_as(connection: socket.socket, limits: Limits) -> tuple[int, bytes]:
+    pid, uid, _ = credentials(connection)
+    if pid and limits.by_cgroup:
+        return uid, Path(f"/proc/{pid}/cgroup").read_bytes()
+    # A user namespace gives one user thousands of uids (subuid(5)).
+    return uid if pid and Path(f"/proc/{pid}/ns/user").samefile("/proc/self/ns/user") else -1, b""
+
+
 def _accept(listener: socket.socket, command: list[str], environment: dict[str, str], limits: Limits) -> None:
     served: dict[subprocess.Popen[bytes], tuple[int, bytes]] = {}
     arrivals = select.poll()
@@ -193,8 +201,7 @@ def _accept(listener: socket.socket, command: list[str], environment: dict[str, 
             time.sleep(0.1)
             continue
         with connection, suppress(OSError):
-            pid, uid, _ = credentials(connection)
-            caller = (uid, Path(f"/proc/{pid}/cgroup").read_bytes() if limits.by_cgroup and pid else b"")
+            caller = _counted_as(connection, limits)
             if len(served) >= limits.total or list(served.values()).count(caller) >= limits.each:
                 continue
             process = subprocess.Popen(

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.allocation import allocation_end, labels_here, step_daemon
 from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
@@ -32,7 +33,6 @@ from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.rules import Act
 from cw_snapshot.snapshot.files.sink import FileSink
-from cw_snapshot.snapshot.gpu_restore import restorer
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.memory.family_staging import is_worth_staging
@@ -42,6 +42,7 @@ from cw_snapshot.snapshot.network.nccl_control import NcclFailedError, NcclRanks
 from cw_snapshot.snapshot.network.spaces import network_of
 from cw_snapshot.snapshot.privileges import uids_of
 from cw_snapshot.snapshot.restore import NodeRestore
+from cw_snapshot.snapshot.users_restore import restorer_for
 from cw_snapshot.storage.head_start import HeadStart
 from cw_snapshot.storage.reader import TreeReader
 
@@ -118,7 +119,7 @@ class RestoreWork(Work):
             log = container_log(own) if order.into else log
             self._own = own
         self._log = log
-        node = restorer(reader.metadata)(
+        node = restorer_for(acting.ordinary_user(), reader.metadata)(
             reader.metadata,
             criu=find_criu(),
             name=self._place.name,

@@ -10,11 +10,13 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
+from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.allocation import allocation_end, labels_here, step_daemon
 from cw_snapshot.coordinator.limits import callers_limits
 from cw_snapshot.coordinator.node.job_input import NO_INPUT, JobInput
 from cw_snapshot.coordinator.node.job_secrets import without_store_keys
 from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore, new_record
+from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.state import exclusive
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots, with_libraries
@@ -145,6 +147,9 @@ def start_tree(
     if request.gpu or WANTS_LIBRARIES in environment:
         environment = with_libraries(environment)
     user = None if request.user is None else find_user(request.user)
+    around = acting.surroundings
+    # By descriptor: root must not walk a path for a user who can change where it leads.
+    folder = Path(f"/proc/self/fd/{around.folder}") if around else request.folder.absolute()
     with exclusive(store.lock_path(request.job), request.job):
         incarnation, own = store.next_incarnation(request.job, place.incarnation)
         log, status = own / "output.log", own / "status.json"
@@ -152,13 +157,14 @@ def start_tree(
             launched = launch_job(
                 command,
                 environment=_user_environment(environment, user) | rseq.job_variables(environment),
-                folder=request.folder.absolute(),
+                folder=folder,
                 log=log,
                 status=status,
                 stdin=request.stdin.file,
                 user=user,
                 allow_io_uring=request.allow_io_uring,
                 until=step_daemon(),
+                confine=around.limit if around else None,
             )
         try:
             record = new_record(
@@ -171,6 +177,7 @@ def start_tree(
                 log=log,
                 status=status,
                 user=user.name if user else "",
+                owner=of_uid(user.uid) if user else "",
                 labels=labels_here(request.labels, environment),
                 ends=allocation_end(environment),
             )
@@ -182,8 +189,9 @@ def start_tree(
 
 
 def caller_environment() -> dict[str, str]:
-    """Our own environment without what belongs to cw-snapshot."""
-    kept = {k: v for k, v in os.environ.items() if not k.startswith("CW_SNAPSHOT_")}
-    if "CW_SNAPSHOT_OWN_OPENBLAS" in os.environ:
+    """The caller's environment without what belongs to cw-snapshot."""
+    given = acting.surroundings.environment if acting.surroundings else os.environ
+    kept = {k: v for k, v in given.items() if not k.startswith("CW_SNAPSHOT_")}
+    if "CW_SNAPSHOT_OWN_OPENBLAS" in given:
         kept.pop("OPENBLAS_NUM_THREADS", None)
     return kept

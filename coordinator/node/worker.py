@@ -23,6 +23,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.limits import forbid_core_dumps, raise_descriptor_limit, refuse_low_limits
 from cw_snapshot.coordinator.node import spawning
 from cw_snapshot.coordinator.node.roles import work_for
@@ -44,6 +45,8 @@ from cw_snapshot.coordinator.protocol.wire.orders import from_wire
 from cw_snapshot.coordinator.records.jobs import tree_store
 from cw_snapshot.coordinator.records.ledger import PROMISE
 from cw_snapshot.coordinator.records.operations import Operation, operation
+from cw_snapshot.coordinator.records.own_jobs import trees_for
+from cw_snapshot.coordinator.records.requester import act_for
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.coordinator.signals import ignore_signals
 from cw_snapshot.coordinator.state import BusyError, exclusive
@@ -79,6 +82,11 @@ class Worker:
     @property
     def node(self) -> str:
         return self._member.node
+
+    @property
+    def failure(self) -> BaseException | None:
+        """Why this node's part did not succeed."""
+        return self._error or (NodeGaveUpError(why=self._member.why) if self._member.why else None)
 
     def send(self, message: wire.FromNode) -> None:
         self._frames.send(message)
@@ -229,7 +237,7 @@ def work_of(begin: wire.Begin, worker: Worker, settings: Settings, op: Operation
     keys = [MasterKey(begin.repository_key)] if begin.repository_key else []
     place = Workplace(
         settings_for(begin, settings),
-        tree_store(settings.state_dir, begin.tree),
+        trees_for(settings.state_dir, begin.tree, acting.ordinary_user()),
         partial(Repository.open, begin.repository, keys),
         worker.broker,
         worker.progress,
@@ -275,6 +283,9 @@ def main(arguments: Sequence[str]) -> int:
     raise_descriptor_limit()
     ignore_signals()  # it exits cleanly when its agent does
     first = frames.receive(wire.ToNode())
+    if first is not None and first.reply:  # the agent first says who calls, unless it is an older one
+        act_for(json.loads(first.reply))
+        first = frames.receive(wire.ToNode())
     if first is None or first.WhichOneof("body") != "begin":
         return 2
     begin = first.begin
@@ -292,6 +303,7 @@ def main(arguments: Sequence[str]) -> int:
             operation(settings, kind, begin.job, part, nodes=[worker.node], name=name) as op,
         ):
             worker.run(work_of(begin, worker, settings, op))
+            op.failure = worker.failure
     except Exception as error:
         worker.refuse(phases[0], error)
     return 0

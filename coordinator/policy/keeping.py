@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.limits import forbid_core_dumps
 from cw_snapshot.coordinator.opening import open_repository
 from cw_snapshot.coordinator.policy.document import Retention
 from cw_snapshot.coordinator.policy.rules import retention_policy
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.candidates import candidates
@@ -67,7 +68,7 @@ def main(arguments: Sequence[str]) -> int:
         settings = load_settings(os.environ, {})
         given: dict[str, Any] = json.load(sys.stdin)
         policy = retention_policy(Retention.model_validate(given["retention"]), given["timezone"])
-        gone = keep(open_repository(settings), arguments[0], policy)
+        gone = keep(audit.watch(settings, open_repository(settings)), arguments[0], policy)
     except CwError as error:
         print(json.dumps({"code": error.code, "message": error.message, "evidence": error.evidence}))
         return int(error.exit_code)

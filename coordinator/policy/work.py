@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.policy.document import Command, Retention
 from cw_snapshot.coordinator.policy.due import BEFORE_THE_END, Outcome, Why
 from cw_snapshot.coordinator.policy.memory import Story, Task
 from cw_snapshot.coordinator.policy.rules import Rules
+from cw_snapshot.coordinator.records.requester import VIA
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, together
@@ -83,7 +84,7 @@ class RealWork(Work):
     """
 
     def __init__(self, settings: Settings, config: Path | None, tell: Tell) -> None:
-        self._environment = {**os.environ, **settings.to_environment()}
+        self._environment = {**os.environ, **settings.to_environment(), VIA: "policy"}
         if config is not None:
             self._environment["CW_SNAPSHOT_CONFIG"] = str(config.absolute())
         self._tell = tell

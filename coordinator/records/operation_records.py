@@ -15,6 +15,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator import acting
+from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.presence import lives, seen_from_here
 from cw_snapshot.coordinator.state import StateDamagedError, read_json
 from cw_snapshot.errors import CwError, ExitCode
@@ -101,7 +103,7 @@ def _fitting(kept: list[Path], wanted: str) -> list[Path]:
 
 
 def by_age(state_dir: Path) -> list[Path]:
-    """All records, oldest first; within one second, by modification time."""
+    """All records, oldest first; within one second, by modification time. A user sees only their own."""
     folder = folder_of(state_dir)
     if not folder.is_dir():
         return []
@@ -112,7 +114,9 @@ def by_age(state_dir: Path) -> list[Path]:
         except FileNotFoundError:  # it was just deleted
             return path.name[:_TIME_LENGTH], 0
 
-    return sorted(folder.iterdir(), key=age)
+    uid = acting.ordinary_user()
+    seen = (path for path in folder.iterdir() if uid is None or read_record(path).get("owner") == of_uid(uid))
+    return sorted(seen, key=age)
 
 
 def read_record(folder: Path) -> dict[str, Any]:

@@ -11,12 +11,13 @@ import secrets
 import shutil
 import stat
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs import now_text
 from cw_snapshot.coordinator.records.operation_records import (
     PROGRESS,
@@ -46,6 +47,8 @@ class Operation:
     result: dict[str, Any] = field(default_factory=dict)
     unwritten: str = ""
     """Why the record of the outcome could not be written; empty when it was."""
+    failure: BaseException | None = None
+    """For the audit trail: what a node's part reported to the coordinator instead of raising it."""
     node: str = field(default_factory=host)
     """The node of a single-node operation."""
     _progress: ProgressFile = field(init=False)
@@ -115,6 +118,30 @@ def operation(
     :param name: the name of an operation started elsewhere; None for a new one.
     """
     name = name or new_name(kind)
+    what = {key: details[key] for key in ("owner", "snapshot", "repository", "options") if key in details}
+    trail = audit.action(settings, kind, id=name, job=job, nodes=nodes or [host()], **what)
+    with (
+        nullcontext(what) if kind == "plan" else trail as line,
+        _recorded(settings, kind, job, details, nodes, name) as op,
+    ):
+        try:
+            yield op
+        finally:
+            if op.result.get("snapshot"):
+                line["snapshot"] = op.result["snapshot"]
+            if op.failure:
+                line |= audit.outcome_of(op.failure)
+
+
+@contextmanager
+def _recorded(
+    settings: Settings,
+    kind: str,
+    job: str,
+    details: Mapping[str, Any],
+    nodes: Sequence[str] | None,
+    name: str,
+) -> Iterator[Operation]:
     folder = make_private(folder_of(settings.state_dir) / name)
     op = Operation(name, kind, job, folder)
     record: dict[str, Any] = {
@@ -123,7 +150,7 @@ def operation(
         "kind": kind,
         "job": job,
         "nodes": [op.node] if nodes is None else list(nodes),
-        "who": who(),
+        "who": who() | {"host": host()},  # where the pid below counts
         "begun": now_text(),
         "outcome": RUNNING,
         "command": {

@@ -5,11 +5,15 @@ from __future__ import annotations
 import os
 import pwd
 from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.records.operation_records import host
 
-_served: dict[str, Any] = {}
+VIA = "CW_SNAPSHOT_VIA"
+"""Names the service that started a command."""
 
 
 def act_for(caller: Mapping[str, Any]) -> None:
@@ -18,8 +22,8 @@ def act_for(caller: Mapping[str, Any]) -> None:
     :param caller: `uid`; `via`, the way in (`socket`, `standby`, `agent`, `policy`); and what else tells
         where the call came from: `pid`, `owner`, `container`, `pod`, `address`. `user` defaults to the uid's.
     """
-    _served.clear()
-    _served.update(caller)
+    acting.caller.clear()
+    acting.caller.update(caller)
 
 
 def who(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
@@ -29,14 +33,31 @@ def who(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
 
     :param environment: None for ours.
     """
-    uid = _served.get("uid", os.getuid())
+    uid = acting.caller.get("uid", os.getuid())
     sudo_user = (os.environ if environment is None else environment).get("SUDO_USER")
     found = {"user": _name(uid), "uid": uid, "host": host()}
-    if _served:
-        return found | _served
+    if acting.caller:
+        return found | acting.caller
     if sudo_user and sudo_user != found["user"]:
         found["sudo_user"] = sudo_user
     return found
+
+
+def origin() -> dict[str, Any]:
+    """Where this command comes from; empty if it serves a caller."""
+    if acting.caller:
+        return {}
+    ssh = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
+    return {"via": os.environ.get(VIA, "command"), **login_of(os.getpid()), **({"ssh": ssh} if ssh else {})}
+
+
+def login_of(pid: int) -> dict[str, int]:
+    """Who logged in to start a process, whatever su and sudo did since (pam_loginuid(8)); empty if nobody."""
+    with suppress(OSError, ValueError):
+        uid, session = (int(Path(f"/proc/{pid}/{name}").read_text()) for name in ("loginuid", "sessionid"))
+        if uid != 0xFFFFFFFF:
+            return {"login_uid": uid, "session": session}
+    return {}
 
 
 def _name(uid: int) -> str:

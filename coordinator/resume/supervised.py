@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.lead.site import Quiet, Site
 from cw_snapshot.coordinator.lead.take import take
 from cw_snapshot.coordinator.lead.this_machine import ThisMachine
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.cluster_records import JobRecords
 from cw_snapshot.coordinator.records.jobs import JobState
 from cw_snapshot.coordinator.records.operation_records import ended_with
@@ -147,7 +148,8 @@ class OnThisNode(Supervised):
         return self._store.find(self.request.job).runs
 
     def end(self) -> None:
-        with suppress(CwError, ProcessLookupError):  # it has just ended
+        stopping = audit.action(self.settings, "stop", job=self.request.job)
+        with suppress(CwError, ProcessLookupError), stopping:  # it has just ended
             os.kill(self._store.running(self.request.job).init, signal.SIGTERM)
 
     def wait(self) -> int:

@@ -10,8 +10,14 @@ from typing import Any, Protocol
 
 import grpc
 
+from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
+FOR_USERS = "cw_snapshot.v1.AgentForUsers"
+"""The same methods, for calls on behalf of an ordinary user. An agent that is too old to check owners does
+not know this name, and so does nothing."""
+WHO = "cw-who"
+"""Key of a call's metadata: for whom the coordinator acts, as JSON."""
 SERVICE = "cw_snapshot.v1.Agent"
 PROTOCOL = 6
 """The version of `agent.proto`, whose header says when to raise it."""
@@ -83,7 +89,7 @@ class Servicer(Protocol):
 Guarded = Callable[[Callable[[Any], Any]], Callable[[Any, grpc.ServicerContext], Any]]
 
 
-def handler(servicer: Servicer, guarded: Guarded) -> grpc.GenericRpcHandler:
+def handler(servicer: Servicer, guarded: Guarded, service: str = SERVICE) -> grpc.GenericRpcHandler:
     """The handler of a server.
 
     :param guarded: wraps each unary method: who may call it, and how its errors are reported.
@@ -101,14 +107,18 @@ def handler(servicer: Servicer, guarded: Guarded) -> grpc.GenericRpcHandler:
         request_deserializer=wire.ToNode.FromString,
         response_serializer=wire.FromNode.SerializeToString,
     )
-    return grpc.method_handlers_generic_handler(SERVICE, methods)
+    return grpc.method_handlers_generic_handler(service, methods)
+
+
+def _service() -> str:
+    return SERVICE if acting.ordinary_user() is None else FOR_USERS
 
 
 def call(channel: grpc.aio.Channel, name: str) -> Any:
     """A method of the service on a channel."""
     request, reply = _UNARY[name]
     return channel.unary_unary(
-        f"/{SERVICE}/{name}",
+        f"/{_service()}/{name}",
         request_serializer=request.SerializeToString,
         response_deserializer=reply.FromString,
     )
@@ -117,7 +127,7 @@ def call(channel: grpc.aio.Channel, name: str) -> Any:
 def operate(channel: grpc.aio.Channel) -> Any:
     """The streaming method of the service on a channel."""
     return channel.stream_stream(
-        f"/{SERVICE}/Operate",
+        f"/{_service()}/Operate",
         request_serializer=wire.ToNode.SerializeToString,
         response_deserializer=wire.FromNode.FromString,
     )

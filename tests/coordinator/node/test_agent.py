@@ -25,6 +25,12 @@ class Call:
     code: grpc.StatusCode | None = None
     details = ""
 
+    def peer(self) -> str:
+        return "ipv4:127.0.0.1:1"
+
+    def invocation_metadata(self) -> tuple[()]:
+        return ()
+
     def auth_context(self) -> dict[str, tuple[bytes, ...]]:
         return {"x509_common_name": (COORDINATOR.encode(),)}
 

@@ -1,0 +1,215 @@
+"""The agent's side of one command of an ordinary user.
+
+The command is the usual one. It runs as root in a child, which sees only the user's jobs and snapshots and
+never touches the connection. This process relays its output, so that no client can make it wait.
+
+    python -I -m cw_snapshot.cli.user_service FD
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import pickle
+import re
+import select
+import signal
+import socket
+import sys
+import time
+from collections import deque
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.cli import main as command_line
+from cw_snapshot.cli import user_client as packets
+from cw_snapshot.cli.command import report_error, wants_json
+from cw_snapshot.cli.user_rules import OnlyForRootError, Request, check
+from cw_snapshot.coordinator import acting
+from cw_snapshot.coordinator.node import confines, local_socket
+from cw_snapshot.coordinator.records import audit, requester
+from cw_snapshot.coordinator.settings import Settings, load_settings
+from cw_snapshot.errors import CwError, ExitCode, SystemFailedError, UsageError
+
+_LIMITS = local_socket.Limits(total=128, each=16, by_cgroup=False)
+_REQUEST_SECONDS = 30
+_LARGEST_REQUEST = 1 << 20
+_BACKLOG = 1 << 20
+"""Bytes of output that a client has not fetched. Beyond it, a command that only reads waits."""
+_LARGEST_BACKLOG = 16 << 20
+"""One that changes something never waits; beyond this, its client counts as gone."""
+_PASSED = re.compile(
+    r"CW_SNAPSHOT_(MAX_PAUSE|COMPRESSION|PASS_ENV)"
+    r"|SLURM_(JOB_(ID|PARTITION|ACCOUNT|USER|END_TIME)|ARRAY_(JOB|TASK)_ID)"
+)
+"""The only variables of the user's that the command gets."""
+
+
+def offer(path: Path, settings: Settings, config: Path | None) -> None:
+    """Serve users on this socket until this process ends."""
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith(("SUDO_", "SLURM_"))
+    }
+    environment |= settings.to_environment() | {"CW_SNAPSHOT_TRUST": "false"}
+    if config:
+        environment["CW_SNAPSHOT_CONFIG"] = str(config.absolute())
+    local_socket.serve(path, __name__, environment, _LIMITS)
+
+
+def _receive(connection: socket.socket) -> Request:
+    data, deadline = bytearray(), time.monotonic() + _REQUEST_SECONDS
+    while len(data) <= _LARGEST_REQUEST and (left := deadline - time.monotonic()) > 0:
+        connection.settimeout(left)
+        packet = connection.recv(packets.PACKET + 1)
+        if packet == packets.GO:
+            return Request.parse(bytes(data))
+        if packet[:1] != packets.REQUEST or not packet[1:]:
+            break
+        data += packet[1:]
+    raise UsageError(what="the request to the agent is incomplete, or larger than 1 MiB")
+
+
+def _admit(peer: local_socket.Peer, request: Request, settings: Settings) -> None:
+    """Check a request, and make this process ready to run it."""
+    confines.refuse_strangers(peer)
+    # With a dot in it, one user's name could begin with another's.
+    names = [name for name in [requester.who()["user"]] if re.fullmatch(r"[A-Za-z][\w-]*", name, re.ASCII)]
+    check(command_line.main, request.words, [*names, str(peer.uid)], nodes=settings.user_nodes)
+    for name in ("CW_SNAPSHOT_REPOSITORY", "CW_SNAPSHOT_STATE_DIR", "CW_SNAPSHOT_CLUSTER"):
+        if (value := request.environment.get(name)) and value.rstrip("/") != os.environ.get(name, "").rstrip(
+            "/"
+        ):
+            raise OnlyForRootError(what=f"another {name} than the agent's")
+    os.environ |= {name: value for name, value in request.environment.items() if _PASSED.fullmatch(name)}
+    command = request.words[0]
+    if command in ("run", "restore"):
+        confines.refuse_sandbox(peer)
+    if command in ("run", "restore", "logs"):  # a log is as large as its job likes
+        confines.join_cgroups(peer)
+    folder = os.open(f"/proc/{peer.pid}/cwd", os.O_PATH) if command == "run" else -1
+    acting.surroundings = acting.Surroundings(peer.pid, folder, request.environment, confines.limits_of(peer))
+
+
+def _run(asked: tuple[local_socket.Peer, Request] | Exception, settings: Settings, results: int) -> int:
+    """In the child: run the command, or say why not."""
+    request = Request(["connect"], {}) if isinstance(asked, Exception) else asked[1]
+
+    def conclude(result: object, *, denied: bool = False) -> None:
+        # To its user, what is another's is just not found.
+        hidden = (ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)
+        if isinstance(result, CwError) and (denied or result.exit_code in hidden):
+            audit.denied(settings, request.words[0], result)
+        if request.wants_result:
+            with os.fdopen(results, "wb") as answer:
+                pickle.dump(result, answer)
+
+    try:
+        if isinstance(asked, Exception):
+            raise asked
+        _admit(*asked, settings)
+    except (CwError, OSError) as error:
+        refusal = SystemFailedError(error) if isinstance(error, OSError) else error
+        conclude(refusal, denied=True)
+        return report_error(refusal, as_json=wants_json(request.words))
+    sys.argv[1:] = request.words
+    return command_line.run(conclude)
+
+
+class Relay:
+    """Carries a command's output to its client, and the client's interrupt or end to the command.
+
+    :param pipes: the kind of packet for each descriptor.
+    :param may_wait: the command holds nothing, so a slow client may slow it down.
+    """
+
+    def __init__(self, client: socket.socket, child: int, pipes: dict[int, bytes], *, may_wait: bool) -> None:
+        self._client, self._child, self._pipes, self._may_wait = client, child, pipes, may_wait
+        self._unsent: deque[bytes] = deque()
+        self._backlog = 0
+        self._gone = self._interrupted = False
+
+    def until_end(self) -> int:
+        """Returns the command's exit status, or minus the signal that killed it."""
+        self._client.setblocking(False)
+        client, ended = self._client.fileno(), os.pidfd_open(self._child)
+        while True:
+            waiting = select.poll()
+            for fd in (ended, *(() if self._may_wait and self._backlog > _BACKLOG else self._pipes)):
+                waiting.register(fd, select.POLLIN)
+            if not self._gone:  # we never read from it again, so a flood costs nothing
+                hear = 0 if self._interrupted else select.POLLIN
+                waiting.register(client, hear | (select.POLLOUT if self._unsent else 0))
+            ready = dict(waiting.poll())
+            if ended in ready:
+                os.close(ended)
+                return os.waitstatus_to_exitcode(os.waitpid(self._child, 0)[1])
+            for fd in ready.keys() & self._pipes.keys():
+                self._read(fd)
+            self._send()
+            self._gone |= bool(ready.get(client, 0) & select.POLLHUP) or self._backlog > _LARGEST_BACKLOG
+            if (self._gone or ready.get(client, 0) & select.POLLIN) and not self._interrupted:
+                self._interrupted = True
+                os.kill(self._child, signal.SIGINT)
+
+    def finish(self, status: int) -> None:
+        """Deliver the rest. Only this process waits for the client."""
+        for fd in list(self._pipes):
+            os.set_blocking(fd, False)  # a process that the command started may hold it
+            with suppress(BlockingIOError):
+                while fd in self._pipes:
+                    self._read(fd)
+        self._unsent.append(packets.STATUS + b"%d" % status)
+        self._client.setblocking(True)
+        self._send()
+
+    def _read(self, fd: int) -> None:
+        if data := os.read(fd, packets.PACKET):
+            self._unsent.append(self._pipes[fd] + data)
+            self._backlog += len(data) + 1
+        else:
+            del self._pipes[fd]
+
+    def _send(self) -> None:
+        while self._unsent:
+            try:
+                if not self._gone:
+                    self._client.send(self._unsent[0])
+            except BlockingIOError:
+                return
+            except OSError:
+                self._gone = True
+            self._backlog -= len(self._unsent.popleft())
+
+
+def main() -> int:
+    connection, settings = socket.socket(fileno=int(sys.argv[1])), load_settings(os.environ, {})
+    # Warnings are about the machine and other people's jobs: they stay in the agent's log.
+    logging.basicConfig(stream=os.fdopen(os.dup(2), "w"), format="%(message)s")
+    pid, uid, _ = local_socket.credentials(connection)
+    requester.act_for({"uid": uid, "via": acting.SOCKET, "pid": pid, **requester.login_of(pid)})
+    asked: tuple[local_socket.Peer, Request] | Exception
+    try:
+        asked = local_socket.peer_of(connection), _receive(connection)
+    except (CwError, OSError) as error:
+        asked = error
+    pipes = {kind: os.pipe() for kind in (packets.STDOUT, packets.STDERR, packets.RESULT)}
+    parent = os.getpid()
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.pthread_sigmask(signal.SIG_SETMASK, {signal.SIGINT})  # until the command starts
+    if not (child := os.fork()):
+        local_socket.die_with(parent, signal.SIGINT)
+        connection.close()
+        for reader, _ in pipes.values():
+            os.close(reader)
+        os.dup2(pipes[packets.STDOUT][1], 1)
+        os.dup2(pipes[packets.STDERR][1], 2)
+        return _run(asked, settings, pipes[packets.RESULT][1])
+    may_wait = isinstance(asked, tuple) and asked[1].words[0] not in packets.CHANGING
+    relay = Relay(connection, child, {ends[0]: kind for kind, ends in pipes.items()}, may_wait=may_wait)
+    status = relay.until_end()
+    relay.finish(ExitCode.ABORTED if status == -signal.SIGINT else status if status >= 0 else 128 - status)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

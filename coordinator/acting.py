@@ -1,0 +1,33 @@
+"""For whom this process acts, if not for whoever started it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+SOCKET = "socket"
+"""The way in of ordinary users."""
+
+caller: dict[str, Any] = {}
+"""See :func:`cw_snapshot.coordinator.records.requester.act_for`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What a job takes from the ordinary user who starts it, and not from this process."""
+
+    pid: int
+    folder: int
+    """Descriptor of the working directory."""
+    environment: Mapping[str, str]
+    limit: Callable[[], None]
+    """Gives the calling process the user's limits."""
+
+
+surroundings: Surroundings | None = None
+
+
+def ordinary_user(who: Mapping[str, Any] = caller) -> int | None:
+    """The uid of a caller who may only touch what is that uid's; None for one with root's rights."""
+    return int(who["uid"]) if who.get("via") == SOCKET else None

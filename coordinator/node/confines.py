@@ -1,0 +1,82 @@
+"""What confines an ordinary user who calls the agent. A job that the user starts or restores stays within."""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections.abc import Callable
+from pathlib import Path
+
+from cw_snapshot.coordinator.node.local_socket import Peer
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+
+
+class CallerRefusedError(CwError):
+    """The agent does not do this for a caller that {why}.
+
+    Fix: run the command on the node itself, as the job's owner.
+    """
+
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+def _differs(peer: Peer, link: str) -> bool:
+    return not Path(f"/proc/{peer.pid}/{link}").samefile(f"/proc/self/{link}")
+
+
+def refuse_strangers(peer: Peer) -> None:
+    """A uid means a user of this machine only outside containers.
+
+    :raises CallerRefusedError: the caller is no such user.
+    """
+    from cw_snapshot.snapshot.runtimes.finding import of_pid
+
+    if any(_differs(peer, link) for link in ("ns/user", "ns/pid", "root")) or of_pid(peer.pid):
+        raise CallerRefusedError(why="is inside a container or a job")
+    if peer.uid == 0 or set(procfs.status(peer.pid)["Uid"].split()) != {str(peer.uid)}:
+        raise CallerRefusedError(why="is root, or has several uids")
+    peer.confirm()
+
+
+def refuse_sandbox(peer: Peer) -> None:
+    """:raises CallerRefusedError: a job would not inherit something that restricts the caller."""
+    for kind, name in (("mnt", "mount"), ("net", "network")):
+        if _differs(peer, f"ns/{kind}"):
+            raise CallerRefusedError(why=f"has a {name} namespace of its own, which the job would leave")
+    theirs, ours = procfs.status(peer.pid), procfs.status(os.getpid())
+    for field in ("NoNewPrivs", "Seccomp", "Seccomp_filters"):
+        if int(theirs.get(field, 0)) > int(ours.get(field, 0)):
+            raise CallerRefusedError(why=f"is in a sandbox ({field}), which the job would leave")
+    peer.confirm()
+
+
+def join_cgroups(peer: Peer) -> None:
+    """Move this process into all of the caller's control groups, where `sudo` would have left it."""
+    theirs = Path(f"/proc/{peer.pid}/cgroup").read_text()
+    peer.confirm()
+    mounted, ours = cgroups.hierarchies(Path("/proc/self/mountinfo").read_text()), Path("/proc/self/cgroup")
+    for line in set(theirs.split("\n")) - set(ours.read_text().split("\n")):
+        for folder in cgroups.group_folders(line.split(":")[1].split(",")[0], mounted, line)[:1]:
+            (folder / "cgroup.procs").write_text("0")
+    if ours.read_text() != theirs:
+        raise CallerRefusedError(why="is in a control group that the agent can't enter")
+
+
+def limits_of(peer: Peer) -> Callable[[], None]:
+    """A function that gives a new process the caller's resource limits, umask, CPUs and niceness."""
+    # In the order of their numbers; prlimit(2) would need CAP_SYS_RESOURCE.
+    rows = [line[26:].split()[:2] for line in Path(f"/proc/{peer.pid}/limits").read_text().splitlines()[1:]]
+    limits = [[resource.RLIM_INFINITY if word == "unlimited" else int(word) for word in row] for row in rows]
+    mask, cpus = int(procfs.status(peer.pid)["Umask"], 8), os.sched_getaffinity(peer.pid)
+    nice = os.getpriority(os.PRIO_PROCESS, peer.pid)
+    peer.confirm()
+
+    def apply() -> None:
+        os.umask(mask)
+        os.sched_setaffinity(0, cpus)
+        os.setpriority(os.PRIO_PROCESS, 0, nice)
+        for kind, (soft, hard) in enumerate(limits):
+            resource.setrlimit(kind, (soft, hard))
+
+    return apply

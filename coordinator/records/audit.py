@@ -1,0 +1,124 @@
+"""The audit trail: JSON lines that say who did what, sent to syslog and appended to a file.
+
+An action leaves one line before it does anything and one with its outcome, so a killed command has left its
+first. Nothing here raises or is called in a pause. Format: docs/users.md.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import secrets
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from cw_snapshot.coordinator.ownership import warn
+from cw_snapshot.coordinator.records.requester import origin, who
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.kernel.trusted_paths import hold, is_foreign
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.repository import Repository
+
+_AUTHPRIV_INFO = 10 << 3 | 6
+"""syslog(3). Ordinary users can't read this facility."""
+_SYSLOG_SECONDS = 0.2
+_LONGEST_TEXT = 256
+_LONGEST_LIST = 32
+_stuck: set[str] = set()
+"""Sockets that made us wait in vain. They get no more time until they take a line."""
+
+
+@contextmanager
+def action(settings: Settings, name: str, **what: Any) -> Iterator[dict[str, Any]]:
+    """Record the beginning and the end of an action. Yields the fields of the second line, to add to.
+
+    :param what: `job`, `snapshot`, ...; `who` if this process serves several callers.
+    """
+    fields = {"action": name, "id": secrets.token_hex(8), **what}
+    _write(settings, "begin", fields)
+    try:
+        yield fields
+    except BaseException as error:
+        fields |= outcome_of(error)
+        raise
+    finally:
+        _write(settings, "end", {"outcome": "ok"} | fields)
+
+
+def denied(settings: Settings, name: str, error: BaseException, **what: Any) -> None:
+    """Record a request that was turned down."""
+    _write(settings, "denied", {"action": name, **what, **outcome_of(error)})
+
+
+def outcome_of(error: BaseException) -> dict[str, str]:
+    if isinstance(error, CwError):
+        return {"outcome": error.code, "message": error.message}
+    return {"outcome": type(error).__name__}
+
+
+def watch(settings: Settings, repository: Repository) -> Repository:
+    """Record each snapshot that is deleted through this object."""
+    repository.deleting = lambda ref: action(
+        settings, "delete", job=ref.job, snapshot=ref.snapshot, repository=repository.backend.location
+    )
+    return repository
+
+
+def _short(value: Any) -> Any:
+    """Callers choose some of the text, and syslog cuts long lines."""
+    if isinstance(value, Mapping):
+        return {key: _short(one) for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [_short(one) for one in value[:_LONGEST_LIST]]
+    return value if value is None or isinstance(value, int | float) else str(value)[:_LONGEST_TEXT]
+
+
+def _write(settings: Settings, event: str, fields: Mapping[str, Any]) -> None:
+    now = datetime.now(UTC).isoformat(timespec="milliseconds")
+    head = {"schema": "cw-snapshot/audit/1", "time": now, "event": event, "pid": os.getpid()}
+    line = json.dumps(_short({**head, "who": origin() | who(), **fields})).encode()
+    file = settings.audit_file or settings.state_dir / "audit.jsonl"
+    for put, where in ((_send, settings.audit_socket), (_append, str(file))):
+        try:
+            if where:
+                put(where, line)
+        except OSError as error:
+            warn(f"audit lines don't reach {where}: {error.strerror or error}")
+
+
+def _send(path: str, line: bytes, kind: int = socket.SOCK_DGRAM) -> None:
+    with socket.socket(socket.AF_UNIX, kind) as syslog, suppress(FileNotFoundError):  # there may be none
+        syslog.settimeout(0 if path in _stuck else _SYSLOG_SECONDS)
+        try:
+            syslog.connect(path)
+            syslog.sendall(b"<%d>cw-snapshot-audit[%d]: %s\n" % (_AUTHPRIV_INFO, os.getpid(), line))
+            _stuck.discard(path)
+        except OSError as error:
+            if error.errno != errno.EPROTOTYPE or kind == socket.SOCK_STREAM:
+                _stuck.add(path)
+                raise
+            _send(path, line, socket.SOCK_STREAM)
+
+
+def _append(path: str, line: bytes) -> None:
+    """Opens the file for each line, so that it can be rotated, and in a way that `chattr +a` allows."""
+    flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
+    with hold(Path(path).parent, make=0o700) as folder:
+        fd = os.open(Path(path).name, flags, 0o600, dir_fd=folder.fd)
+    try:
+        seen = os.fstat(fd)
+        if is_foreign(seen) and seen.st_uid != folder.stat.st_uid:
+            raise OSError(errno.EPERM, f"it belongs to uid {seen.st_uid}")
+        if seen.st_size and os.pread(fd, 1, seen.st_size - 1) != b"\n":  # a full disk tore the last line
+            line = b"\n" + line
+        if os.write(fd, line + b"\n") <= len(line):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    finally:
+        os.close(fd)

@@ -1,0 +1,85 @@
+"""The job records as one ordinary user sees them: other owners' jobs don't exist.
+
+Each read checks the owner. So the record that an operation acts on is one that was checked, even if the job's
+id passes to another owner meanwhile.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs, JobRecords
+from cw_snapshot.coordinator.records.jobs import JobNotFoundError, JobStore, JobView, readable, tree_store
+from cw_snapshot.coordinator.records.owners import of_uid, owner_of
+from cw_snapshot.errors import CwError, ExitCode
+
+
+class JobIdTakenError(CwError):
+    """The job id {job} has passed to another owner.
+
+    Fix: start a new job under another id. To restore this one, ask an administrator.
+    """
+
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+class _OwnClusterJobs(ClusterJobs):
+    def __init__(self, state_dir: Path, owner: str) -> None:
+        super().__init__(state_dir)
+        self._owner = owner
+
+    def find(self, job: str) -> ClusterJob | None:
+        found = super().find(job)
+        return found if found and owner_of(found) == self._owner else None
+
+    def names(self) -> list[str]:
+        return [job.id for job in readable(super().names(), self.find, lambda _: None) if job]
+
+    def refuse_foreign(self, job: str) -> None:
+        if super().find(job) and not self.find(job):
+            raise JobIdTakenError(job=job)
+
+    def save(self, record: ClusterJob) -> None:
+        self.refuse_foreign(record.id)
+        super().save(record)
+
+
+class OwnJobs(JobRecords):
+    """The jobs of one uid."""
+
+    cluster: _OwnClusterJobs
+
+    def __init__(self, state_dir: Path, uid: int) -> None:
+        super().__init__(state_dir)
+        self._owner = of_uid(uid)
+        self.cluster = _OwnClusterJobs(state_dir, self._owner)
+
+    def find(self, job: str) -> JobView:
+        view = super().find(job)
+        if owner_of(view.record) != self._owner:
+            raise JobNotFoundError(job=job)
+        return view
+
+    def knows(self, job: str) -> bool:
+        return any(readable([job], self.find, lambda _: None))
+
+    def all(self) -> list[JobView]:
+        return list(readable(super().names(), self.find, lambda _: None))
+
+    def names(self) -> list[str]:
+        return [view.record.id for view in self.all()]
+
+    def refuse_if_running(self, job: str) -> None:
+        """Every start and restore calls this under the job's lock.
+
+        :raises JobIdTakenError: the id is another owner's, even if that job has ended.
+        """
+        if super().knows(job) and not self.knows(job):
+            raise JobIdTakenError(job=job)
+        self.cluster.refuse_foreign(job)
+        super().refuse_if_running(job)
+
+
+def trees_for(state_dir: Path, tree: int, uid: int | None) -> JobStore:
+    """:func:`tree_store` as a user sees it; all of it for None."""
+    return tree_store(state_dir, tree) if uid is None else OwnJobs(state_dir / "trees" / str(tree), uid)

@@ -1,0 +1,211 @@
+"""A restore that an ordinary user has asked for, and can therefore time and repeat at will.
+
+criu runs as root, and opens, creates, deletes and chowns by name. Here it follows no symbolic link, recreates
+deleted files only in folders of root's, and gives away no socket. What can't be made safe so is refused.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import pwd
+import re
+import stat
+import struct
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot import skeleton
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, absolute
+from cw_snapshot.snapshot.files.restore import PourFile
+from cw_snapshot.snapshot.gpu_restore import restorer
+from cw_snapshot.snapshot.kernel.trusted_paths import hold, look
+from cw_snapshot.snapshot.restore import NodeRestore
+
+_KINDS = {"reg", "isk", "usk", "nlsk", "efd", "epfd", "sgfd", "tfd", "ify", "fifo", "pipe", "tty", "memfd"}
+"""Of criu/images/fdinfo.proto: the descriptors that need no privilege."""
+_HARMLESS = re.compile(r"/sys/.*|/proc/(meminfo|cpuinfo|stat|loadavg|uptime|\d+/(stat|statm|status))")
+"""For reading. Other files of the kernel's keep the rights of whoever opened them."""
+_LINKED, _GHOST = 0, 1
+"""criu/images/remap-file-path.proto."""
+_EXTERNAL = 1
+"""USK_EXTERN (criu/sk-unix.c): criu connects to it."""
+_MOUNT_SETATTR, _NOSYMFOLLOW, _AT_RECURSIVE, _AT_FDCWD, _CLONE_FS = 442, 0x200000, 0x8000, -100, 0x200
+
+
+class RestoreNeedsRootError(CwError):
+    """Only root may restore this snapshot; nothing was started.
+
+    Fix: ask an administrator to restore it. docs/users.md says what a job must avoid.
+    """
+
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+def restorer_for(uid: int | None, metadata: Mapping[str, Any]) -> type[NodeRestore]:
+    """Choose the restorer for a tree that this ordinary user asks for; None for root."""
+    usual = restorer(metadata)
+    return usual if uid is None else type("UsersRestore", (_UsersRestore, usual), {"uid": uid})
+
+
+class _UsersRestore(NodeRestore):
+    uid: int
+
+    @property
+    def owner(self) -> int:
+        return self.uid
+
+    def prepare(self, pour: PourFile, redirect_to: Path | None, tag: str) -> None:
+        self._close_sinks()
+        found = {*_of_tasks(self.images, self.uid), *_of_files(self.images, self.uid)}
+        with suppress(FileNotFoundError):
+            if (log := look(self._output)).st_uid != self.uid and (log.st_uid or log.st_size):
+                found.add(f"{self._output} is the log of another job now")
+        if found:
+            raise RestoreNeedsRootError(evidence=sorted(found))
+        super().prepare(pour, redirect_to, tag)
+
+    def skeleton(self) -> None:
+        sockets = _disarm(self.images, self._status.parent.resolve())
+        if (session := self._session) is None:
+            session = self._launch(skeleton.pid_floor)
+            session.warm_up(self._limits.skeleton)
+        session.wait_warm(self._limits.skeleton)  # it has loaded its libraries, which takes links
+        assert self.launched is not None
+        with _without_links(self.launched.init):
+            super().skeleton()
+        for path, (gid, mode) in sockets.items():
+            with suppress(FileNotFoundError), hold(path) as made:
+                seen, direct = made.stat, made.path.readlink() == path
+                if direct and stat.S_ISSOCK(seen.st_mode) and (seen.st_uid, seen.st_nlink) == (0, 1):
+                    os.chown(made.path, self.uid, gid)
+                    made.path.chmod(mode & 0o777)
+
+
+def _of_tasks(folder: Path, uid: int) -> Iterator[str]:
+    """An old snapshot must not bring back a group that its owner has left."""
+    try:
+        user = pwd.getpwuid(uid)
+    except KeyError:
+        yield f"uid {uid} has no account on this node"
+        return
+    groups = set(os.getgrouplist(user.pw_name, user.pw_gid))
+    for path in folder.glob("core-*.img"):
+        for core in images.load(path, "core", "core_entry"):
+            if core.HasField("thread_core"):
+                creds = core.thread_core.creds
+                for gid in {creds.gid, creds.egid, creds.sgid, creds.fsgid, *creds.groups} - groups:
+                    yield f"a process is in group {gid}, and {user.pw_name} is not"
+
+
+def _remaps(folder: Path) -> dict[int, Any]:
+    path = folder / "remap-fpath.img"
+    found = images.load(path, "remap_file_path", "remap_file_path_entry") if path.exists() else []
+    return {remap.orig_id: remap for remap in found if remap.remap_type in (_LINKED, _GHOST)}
+
+
+def _of_files(folder: Path, uid: int) -> Iterator[str]:
+    remaps = _remaps(folder)
+    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
+        for kind in {field.name for field, _ in entry.ListFields()} - _KINDS - {"type", "id"}:
+            yield f"the job holds a special descriptor (criu's {kind})"
+        path = absolute(entry.reg.name)
+        reads = entry.reg.flags & images.O_ACCMODE == os.O_RDONLY
+        if path.startswith(KERNEL_S_OWN) and not (reads and _HARMLESS.fullmatch(path)):
+            yield f"{path} would be opened with root's rights"
+        if (remap := remaps.get(entry.id)) and (
+            remap.remap_type != _GHOST or not stat.S_ISREG(entry.reg.mode)
+        ):
+            yield f"{path} is deleted, and no plain file"
+        if (name := _path_of(entry.usk)) and (
+            why := socket_risk(name, uid, bool(entry.usk.uflags & _EXTERNAL))
+        ):
+            yield f"the unix socket {name} {why}"
+
+
+def _path_of(usk: Any) -> Path | None:
+    name = bytes(usk.name).partition(b"\0")[0]
+    return Path(os.fsdecode(usk.name_dir), os.fsdecode(name)) if name else None
+
+
+def socket_risk(path: Path, uid: int, external: bool) -> str:
+    """Why root must not unlink and bind this name for a user, or connect to it; else empty."""
+    if not path.is_absolute() or ".." in path.parts or str(path).replace("//", "/").startswith(KERNEL_S_OWN):
+        return "has no plain path"
+    folder, now = _seen(path.parent), _seen(path)
+    own_folder = folder is None or (stat.S_ISDIR(folder.st_mode) and folder.st_uid == uid)
+    if not all(map(_is_firm, path.parent.parents)) or not (own_folder or _is_firm(path.parent)):
+        return "is below a link, or a folder that users can replace; /tmp/FOLDER and a home folder are safe"
+    if external:
+        public = not own_folder and now and now.st_uid == 0 and now.st_mode & stat.S_IWOTH
+        return "" if public else "is outside the job, and no public one of root's"
+    if folder and not own_folder and not folder.st_mode & stat.S_IWOTH:
+        return "is in a folder of root's"
+    return f"has a name that belongs to uid {now.st_uid} now" if now and now.st_uid != uid else ""
+
+
+def _seen(path: Path) -> os.stat_result | None:
+    try:
+        return path.lstat()
+    except OSError:
+        return None
+
+
+def _is_firm(path: Path) -> bool:
+    """Whether it is a folder of root's in which no user can rename what is another's."""
+    seen = _seen(path)
+    if seen is None or seen.st_uid or not stat.S_ISDIR(seen.st_mode):
+        return False
+    return bool(seen.st_mode & stat.S_ISVTX or not seen.st_mode & (stat.S_IWGRP | stat.S_IWOTH))
+
+
+def _disarm(folder: Path, on_disk: Path) -> dict[Path, tuple[int, int]]:
+    """Keep criu from calling chown and chmod where a user can swap names (criu/files-reg.c,
+    ghost_apply_metadata; criu/sk-unix.c, restore_file_perms). Returns the group and mode of each socket."""
+    deleted, sockets = _remaps(folder), {}
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    for entry in entries:
+        if entry.id in deleted:
+            in_memory = absolute(entry.reg.name).startswith("/dev/shm/")
+            entry.reg.name = str((folder.resolve() if in_memory else on_disk) / f"deleted.{entry.id}")
+        elif (path := _path_of(entry.usk)) and entry.usk.HasField("file_perms"):
+            if not (entry.usk.deleted or entry.usk.uflags & _EXTERNAL):
+                sockets[path] = entry.usk.file_perms.gid, entry.usk.file_perms.mode
+            entry.usk.ClearField("file_perms")
+    images.store(folder / "files.img", entries)
+    return sockets
+
+
+@contextmanager
+def _without_links(pid: int) -> Iterator[None]:
+    """No symbolic link works in a process's mount namespace, but those in /proc, which criu needs. After an
+    error it stays so."""
+    mounts = (line.split(b" ") for line in Path(f"/proc/{pid}/mountinfo").read_bytes().splitlines())
+    always = [m[4].decode("unicode_escape").encode("latin-1") for m in mounts if b"nosymfollow" in m[5]]
+    with Path(f"/proc/{pid}/ns/mnt").open("rb") as space, ThreadPoolExecutor(1) as inside:
+        inside.submit(_enter, space.fileno()).result()
+        inside.submit(_set_links, b"/", False, _AT_RECURSIVE).result()
+        inside.submit(_set_links, b"/proc", True).result()
+        yield
+        inside.submit(_set_links, b"/", True, _AT_RECURSIVE).result()
+        for mount in always:
+            inside.submit(_set_links, mount, False).result()
+
+
+def _enter(space: int) -> None:
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.unshare(_CLONE_FS) or libc.setns(space, 0):
+        raise OSError(ctypes.get_errno(), f"setns: {os.strerror(ctypes.get_errno())}")
+
+
+def _set_links(mount: bytes, followed: bool, flags: int = 0) -> None:
+    change = struct.pack("QQ16x", *((0, _NOSYMFOLLOW) if followed else (_NOSYMFOLLOW, 0)))
+    call = ctypes.CDLL(None, use_errno=True).syscall
+    if call(_MOUNT_SETATTR, _AT_FDCWD, mount, flags, change, ctypes.c_size_t(len(change))):
+        why = os.strerror(ctypes.get_errno())
+        raise RestoreNeedsRootError(evidence=[f"mount_setattr(2), which needs Linux 5.14: {why}"])
