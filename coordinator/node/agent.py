@@ -60,6 +60,8 @@ _WARM_AFTER = timedelta(seconds=5)
 """Not at once: a lab starts many agents together, and may never use some."""
 _caller: ContextVar[dict[str, Any]] = ContextVar("caller")
 """Who has made the call that this thread answers."""
+_USERS_GRACE, _USERS_TAIL = timedelta(minutes=1), 64 << 20
+"""An ordinary user's `stop` or `logs --tail` must not occupy a thread for long."""
 _STATES = {
     JobState.RUNNING: wire.JobFacts.RUNNING,
     JobState.ENDED: wire.JobFacts.ENDED,
@@ -178,7 +180,8 @@ class Agent:
 
     def log(self, request: wire.LogQuery) -> wire.LogBlock:
         tail = request.tail_lines if request.HasField("tail_lines") else None
-        block = read_log(self._store(request.tree), request.job, request.offset, tail)
+        reach = _USERS_TAIL if _user() else 0
+        block = read_log(self._store(request.tree), request.job, request.offset, tail, reach)
         return wire.LogBlock(data=block.data, offset=block.offset, ended=block.ended, path=block.path)
 
     def links(self, request: wire.JobQuery) -> wire.LinkFacts:
@@ -186,7 +189,7 @@ class Agent:
         return wire.LinkFacts(processes=json.dumps(links.of_processes(record.root_pid)))
 
     def end(self, request: wire.EndRequest) -> wire.JobFacts:
-        grace = timedelta(seconds=request.grace_seconds)
+        grace = min(timedelta(seconds=request.grace_seconds), _USERS_GRACE if _user() else timedelta.max)
         store = self._store(request.tree)
         found = self.job(wire.JobQuery(job=request.job, tree=request.tree))
         other = request.incarnation and found.incarnation != request.incarnation
@@ -240,7 +243,7 @@ class Agent:
             return False
 
     def _store(self, tree: int) -> JobStore:
-        return trees_for(self._settings.state_dir, tree, acting.ordinary_user(_caller.get({})))
+        return trees_for(self._settings.state_dir, tree, _user())
 
     def operate(
         self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext
@@ -307,6 +310,10 @@ class Agent:
             self.moves.wake()
         if said_no:
             forwarding.join()
+
+
+def _user() -> int | None:
+    return acting.ordinary_user(_caller.get({}))
 
 
 def _how(status: int) -> str:

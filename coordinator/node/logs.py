@@ -43,9 +43,10 @@ ReadLog = Callable[[int, int | None], LogBlock]
 """Reads a block from an offset or, unless the count is None, from the last N lines."""
 
 
-def read_log(store: JobStore, job: str, offset: int, tail: int | None) -> LogBlock:
+def read_log(store: JobStore, job: str, offset: int, tail: int | None, reach: int = 0) -> LogBlock:
     """Read a block of a local job's output.
 
+    :param reach: how many bytes to search for the last lines; 0 for all.
     :raises JobNotFoundError: there is no such job.
     :raises LogGoneError: its log is not there any more.
     """
@@ -53,7 +54,7 @@ def read_log(store: JobStore, job: str, offset: int, tail: int | None) -> LogBlo
     path = Path(view.record.log)
     try:
         with path.open("rb") as file:
-            begin = offset if tail is None else tail_offset(file, tail)
+            begin = offset if tail is None else tail_offset(file, tail, reach)
             if begin > file.seek(0, os.SEEK_END):  # truncated, or begun again on another node
                 begin = 0
             file.seek(begin)
@@ -64,7 +65,7 @@ def read_log(store: JobStore, job: str, offset: int, tail: int | None) -> LogBlo
     return LogBlock(data, begin + len(data), ended, str(path))
 
 
-def tail_offset(file: BinaryIO, lines: int) -> int:
+def tail_offset(file: BinaryIO, lines: int, reach: int = 0) -> int:
     """The offset of the last N lines. An unterminated line counts."""
     end = file.seek(0, os.SEEK_END)
     if lines == 0:
@@ -72,8 +73,9 @@ def tail_offset(file: BinaryIO, lines: int) -> int:
     if end:
         file.seek(end - 1)
         lines += file.read(1) == b"\n"
-    while end:
-        begin = max(0, end - _STEP)
+    least = max(0, end - reach) if reach else 0
+    while end > least:
+        begin = max(least, end - _STEP)
         file.seek(begin)
         block = file.read(end - begin)
         found = block.count(b"\n")
@@ -84,7 +86,7 @@ def tail_offset(file: BinaryIO, lines: int) -> int:
             return begin + at + 1
         lines -= found
         end = begin
-    return 0
+    return least
 
 
 @dataclass(slots=True)

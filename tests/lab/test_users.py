@@ -1,0 +1,52 @@
+"""An ordinary user's job on nodes of a cluster."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.engine import COUNTER, Engine, eventually
+from tests.lab.conftest import MakeLab
+from tests.users import PYTHON, Users, trail
+
+pytestmark = pytest.mark.lab
+
+
+def test_nodes_check_the_owner_and_record_the_caller(engine: Engine, make_lab: MakeLab) -> None:
+    lab = make_lab(nodes=2, nics=1)
+    engine.environment |= {"CW_SNAPSHOT_CLUSTER": str(lab.cluster_file), "CW_SNAPSHOT_USER_NODES": "true"}
+    users = Users(engine)
+    engine.job("job", [PYTHON, "-c", COUNTER], "--user", "nobody", "--nodes", "n1", cwd=Path("/"))
+    eventually("it counts", lambda: users.ok("logs", "job", "--tail", "1").out)
+    assert users.run("stop", "job", user="daemon").code == 6
+
+    # As if the id had been another owner's here, and a second coordinator had used it since.
+    record = engine.store.cluster.find("job")
+    assert record
+    engine.store.cluster.save(replace(record, user="daemon", owner="uid:1"))
+    assert users.run("logs", "job", user="daemon").code == 6
+    assert users.run("take", "job", user="daemon").code and not engine.snapshots()
+    users.run("stop", "job", user="daemon")
+    engine.store.cluster.save(record)
+
+    users.ok("take", "job", "--stop")
+    users.ok("restore", "latest:job", "--nodes", "n2")
+    engine.ok("migrate", "job", "--from", "n2", "--to", "n1")
+    users.ok("stop", "job")
+
+    def ends(node: str) -> set[tuple[str, str, bool]]:
+        lines = [line for line in trail(lab.folder / "nodes" / node) if line["event"] == "end"]
+        assert all(line["who"]["address"].startswith("ipv") for line in lines)
+        return {(line["action"], line["who"]["user"], line["outcome"] == "ok") for line in lines}
+
+    eventually("the workers have ended", lambda: len(ends("n1")) + len(ends("n2")) >= 6)
+    moved = ("migrate", "root", True)
+    assert ends("n1") == {
+        ("take", "daemon", False),
+        ("take", "nobody", True),
+        moved,
+        ("stop", "nobody", True),
+    }
+    assert ends("n2") == {("restore", "nobody", True), moved}
