@@ -23,13 +23,13 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files import changes_format
 from cw_snapshot.snapshot.files.areas import Areas, innermost, of_container
 from cw_snapshot.snapshot.files.carried import CarriedBytes
-from cw_snapshot.snapshot.files.changes_format import DATA, KEY, SET_ID, Entry, Summary, Type
+from cw_snapshot.snapshot.files.changes_format import DATA, FOLDERS, KEY, SET_ID, Entry, Summary, Type
 from cw_snapshot.snapshot.files.changes_walk import VANISHED, Seen, beneath, origin, walk
 from cw_snapshot.snapshot.files.evidence import PauseSpentError, with_facts
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups
-from cw_snapshot.snapshot.kernel.roots import ContainerRoot, as_its_user
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot, as_its_user, open_beneath
 from cw_snapshot.snapshot.kernel.trusted_paths import look
 
 MOST_ENTRIES = 100_000
@@ -72,6 +72,17 @@ class _Copy:
 
 
 @dataclass(slots=True)
+class _Folder:
+    """A folder that was read ahead completely, laid out for a fast check."""
+
+    itself: _Copy
+    copies: dict[str, _Copy] = field(default_factory=dict)
+    ctimes: dict[bytes, int] = field(default_factory=dict)
+    below: list[tuple[str, bool]] = field(default_factory=list)
+    cost: int = 0
+
+
+@dataclass(slots=True)
 class _Pass:
     """One walk through all areas."""
 
@@ -84,28 +95,75 @@ class _Pass:
     """Inodes."""
     earlier: Mapping[str, _Copy] = field(default_factory=dict)
     copies: dict[str, _Copy] = field(default_factory=dict)
+    folders: Mapping[str, _Folder] = field(default_factory=dict)
+    """Of the earlier pass."""
     linked: dict[tuple[int, int], _Copy] = field(default_factory=dict)
     devices: list[str] = field(default_factory=list)
     restless: dict[str, int] = field(default_factory=dict)
     """The sizes of the files that must be read in the pause."""
     spent: int = 0
+    names: int = 0
     at: str = "/"
 
     def run(self, root: ContainerRoot, areas: Areas) -> None:
-        count = 0
         try:
             for area in areas.carried:
                 self.linked.clear()
                 in_memory = area in areas.in_memory
-                for seen in walk(root, areas, area):
+                for seen in walk(root, areas, area, self._known):
                     self.at = seen.path
-                    if (count := count + 1) > MOST_ENTRIES:
+                    self.names += 1
+                    if self.names > MOST_ENTRIES:
                         most = _heaviest(dict.fromkeys([*self.copies, self.at], 1))
                         raise ChangesNotCarriedError(why=f"more than {MOST_ENTRIES} names, most in {most}")
                     if copy := self._unchanged(seen) or self._copy(seen, in_memory):
                         self.copies[seen.path] = copy
         except OSError as error:
             raise ChangesNotCarriedError(why=f"{str(error.filename)[:200]}: {error.strerror}") from error
+
+    def settled_folders(self) -> dict[str, _Folder]:
+        """The folders in which any change will show in a ctime, and that share no file with another."""
+        quiet = {path for path, copy in self.copies.items() if self._is_quiet(copy.stat)}
+        found = {
+            path: _Folder(self.copies[path]) for path in quiet if self.copies[path].entry.type in FOLDERS
+        }
+        for path in self.devices:
+            found.pop(path.rpartition("/")[0], None)
+        for path, copy in self.copies.items():
+            (parent, _, name), kind = path.rpartition("/"), copy.entry.type
+            shared = stat.S_ISREG(copy.stat.st_mode) and copy.stat.st_nlink > 1
+            if shared or path not in quiet or path in self.restless:
+                found.pop(parent, None)
+            elif folder := found.get(parent):
+                folder.copies[path] = copy
+                folder.cost += len(path) + copy.cost
+                if kind is not Type.DELETED:
+                    folder.ctimes[os.fsencode(name)] = copy.stat.st_ctime_ns
+                if kind in FOLDERS:
+                    folder.below.append((path, kind is Type.OPAQUE))
+        return found
+
+    def _known(self, path: str, top: int, relative: str) -> list[tuple[str, bool]] | None:
+        """Take over an unchanged folder at once. Its own ctime vouches for its names, also on an overlay,
+        where it is the upper folder's."""
+        if (folder := self.folders.get(path)) is None:
+            return None
+        then, now = folder.itself, self.copies[path]
+        if now is not then and (_version(now.stat), now.entry) != (_version(then.stat), then.entry):
+            return None
+        fd = open_beneath(top, relative, os.O_PATH | os.O_DIRECTORY)
+        try:
+            for name, ctime in folder.ctimes.items():
+                if os.lstat(name, dir_fd=fd).st_ctime_ns != ctime:
+                    return None
+        except FileNotFoundError:
+            return None
+        finally:
+            os.close(fd)
+        self._spend(folder.cost)
+        self.names += len(folder.copies)
+        self.copies |= folder.copies
+        return folder.below
 
     def _spend(self, count: int) -> None:
         self.spent += count
@@ -277,7 +335,7 @@ class TakenChanges:
             with suppress(OSError):
                 inodes.add(look(path, self._root).st_ino)
         self._run(ahead := self._pass(_Reads.QUIET, inodes))
-        self._last.earlier = ahead.copies
+        self._last.earlier, self._last.folders = ahead.copies, ahead.settled_folders()
 
     def catch_up(self) -> Future[None]:
         """As soon as the job has stopped; returns at once."""
@@ -300,7 +358,7 @@ class TakenChanges:
 
     def streams(self) -> dict[str, CarriedBytes]:
         """After the pause: the bytes to store, by stream name."""
-        self._last.earlier = {}
+        self._last.earlier, self._last.folders = {}, {}
         copies = sorted(
             self._last.copies.values(), key=lambda c: (c.entry.type is Type.HARDLINK, c.entry.path)
         )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
 
@@ -21,6 +21,9 @@ from cw_snapshot.snapshot.kernel.trusted_paths import hold
 AS_FOLDER = os.O_RDONLY | os.O_DIRECTORY
 VANISHED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EXDEV)
 """The name was deleted, or has become a link or a mount point, since it was listed."""
+Known = Callable[[str, int, str], list[tuple[str, bool]] | None]
+"""Called with a folder's path, its area's descriptor and its path from there. To have the folder's names
+skipped, it returns the paths of its subfolders and whether they are opaque."""
 
 
 class Seen(NamedTuple):
@@ -52,7 +55,7 @@ def origin(root: ContainerRoot) -> str:
         return f"{top.stat.st_ino}:{made}" if root.upper and (made := born(top)) else ""
 
 
-def walk(root: ContainerRoot, areas: Areas, area: str) -> Iterator[Seen]:
+def walk(root: ContainerRoot, areas: Areas, area: str, known: Known = lambda *_: None) -> Iterator[Seen]:
     """Every name that the container has touched in an area, folders before their contents."""
     with ExitStack() as opened:
         top, upper = opened.enter_context(hold(area, root)).fd, None
@@ -63,6 +66,9 @@ def walk(root: ContainerRoot, areas: Areas, area: str) -> Iterator[Seen]:
         while pending:
             path, opaque = pending.pop()
             try:
+                if (below := known(path, top, path[len(area) :].lstrip("/"))) is not None:
+                    pending += below
+                    continue
                 with (
                     beneath(top, path[len(area) :]) as folder,
                     beneath(top if upper is None or opaque else upper, path[len(area) :]) as names,

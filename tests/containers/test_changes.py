@@ -121,6 +121,16 @@ def test_the_pause_reads_only_what_may_have_changed(podman: Podman, monkeypatch:
     assert sh(new, LISTING) == listing
 
 
+def test_changes_deep_in_settled_folders_are_seen(podman: Podman) -> None:
+    old = start(
+        podman, "touch /etc/apt/x; cd /opt; for d in a b c d e; do mkdir -p $d/s; echo $d > $d/s/f; done"
+    )
+    script = """cd /opt; echo x > a/s/f; ln b/s/f l; echo y > l; rm l; mv c t; mv d c; mv t d; chmod 700 e/s
+        for f in /etc/apt/apt.conf.d/*; do echo >> $f; done"""
+    take(old, lambda: sh(old, script)).into(new := start(podman)).end(went=True)
+    assert sh(new, LISTING) == sh(old, LISTING)
+
+
 def test_limits_and_losses_are_named_beforehand(podman: Podman, monkeypatch: pytest.MonkeyPatch) -> None:
     box = start(podman, "mkdir /opt/m; cd /opt/m; touch $(seq 99); chmod 4755 1; head -c 3M /dev/zero > /big")
     (loss,) = TakenChanges(root_of(box)).preflight()
