@@ -47,11 +47,14 @@ def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> Non
         click.echo("environment of the root")
         for variable in tree["processes"][0]["environment"]:
             click.echo(f"  {printable(variable)}")
+    if changes := tree.get("changes"):
+        click.echo(f"the container's own files: {changes['entries']} names, {size_text(changes['bytes'])}")
+    held = changes["held"] if changes else ()
     written = [f for f in tree["files"] if f["flags"] & 3]
     click.echo(f"files: {len(tree['files'])} open or mapped, {len(written)} for writing")
     for file in written:
         mode = "append" if file["flags"] & 0o2000 else "write"
-        carried = ", carried in the snapshot" if file["carried"] else ""
+        carried = ", carried in the snapshot" if file["carried"] or file["path"] in held else ""
         click.echo(f"  {printable(file['path'])}  [{mode}, {size_text(file['size'])}{carried}]")
     click.echo(f"sockets: {len(tree['sockets'])}")
     for socket in tree["sockets"]:

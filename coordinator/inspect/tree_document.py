@@ -52,6 +52,7 @@ def tree_document(reader: TreeReader, redactor: Redactor | None) -> dict[str, An
         "platform": metadata["platform"],
         "processes": processes,
         "files": metadata["files"],
+        **({"changes": metadata["changes"]} if "changes" in metadata else {}),
         "directories": metadata["directories"],
         "sockets": metadata["sockets"],
         "stdio": metadata["stdio"],

@@ -8,7 +8,6 @@ restore and gains nothing.
 from __future__ import annotations
 
 import os
-import stat
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -19,14 +18,8 @@ from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolut
 from cw_snapshot.snapshot.files.survey import FilesDifferError, foreign
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root, as_its_user
-from cw_snapshot.snapshot.kernel.trusted_paths import (
-    ROOT,
-    ForeignLinkError,
-    hold,
-)
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, ForeignLinkError, hold, look
 
-_ACCESS = (os.R_OK, os.W_OK, os.R_OK | os.W_OK, os.R_OK | os.W_OK)
-"""By the access mode of open(2)."""
 _TERMINALS = ("/dev/pts/", "/dev/ptmx")
 
 
@@ -42,18 +35,21 @@ class OpenedFiles:
         self._records = {record.id: record for record in records}
         self._exposed: dict[int, str] = {}
         """The paths that a user can change, by id, with root's links resolved."""
-        self._access: dict[int, int] = {}
+        self._named: set[int] = set()
+        """In a sandbox, the ids of all that criu opens by name."""
         self._inside: set[tuple[int, int, int]] = set()
+        self._allowed: set[tuple[int, int, int]] = set()
         deleted = images.remapped(folder)
         for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
             if not entry.HasField("reg") or entry.reg.ext:
                 continue
+            if isinstance(root, ContainerRoot) and root.user:
+                self._named.add(entry.id)
             if not (path := absolute(entry.reg.name)).startswith(KERNEL_S_OWN):
                 if entry.id in deleted:
                     self._check_name(str(Path(path).parent))
                 elif exposed := self._check_name(path, entry.id):
                     self._exposed[entry.id] = exposed
-                    self._access[entry.id] = _ACCESS[entry.reg.flags & images.O_ACCMODE]
         for place in imaged(folder, root):
             if place.need is Need.SOCKET:
                 self._check_name(place.path)
@@ -80,11 +76,13 @@ class OpenedFiles:
 
         :param pids: in our pid namespace, by the pids in the images.
         """
-        for ns_pid, pid in pids.items() if self._exposed else ():
+        for ns_pid, pid in pids.items() if self._exposed or self._named else ():
             if images.has_memory(self._folder, ns_pid):
                 for file_id, link in self._links(ns_pid, pid):
                     if path := self._exposed.get(file_id):
                         self._check_opened(file_id, path, procfs.PROC / str(pid) / link)
+                    if file_id in self._named:
+                        self._check_access(procfs.PROC / str(pid) / link)
 
     def _check_opened(self, file_id: int, path: str, link: Path) -> None:
         opened = os.readlink(link)
@@ -93,27 +91,35 @@ class OpenedFiles:
         now = link.stat()
         self._check_owner(file_id, now)
         if isinstance(self._root, ContainerRoot) and (file_id, now.st_dev, now.st_ino) not in self._inside:
-            if why := self._why_not_inside(self._root, file_id, path, now):
+            if why := self._why_not_inside(path, now):
                 raise FilesDifferError(count=1, evidence=[f"{path}: {why}"])
             self._inside.add((file_id, now.st_dev, now.st_ino))
 
-    def _why_not_inside(self, root: ContainerRoot, file_id: int, path: str, opened: os.stat_result) -> str:
+    def _why_not_inside(self, path: str, opened: os.stat_result) -> str:
         """The name proves nothing here: a file of the host may have the same."""
         try:
-            with hold(path, root) as held:
-                if not os.path.samestat(held.stat, opened):
-                    return "it led to another file during the restore"
-                record = self._records.get(file_id)
-                wanted = self._access[file_id] | (os.W_OK if record and record.mapped else 0)
-                if stat.S_ISDIR(opened.st_mode):
-                    wanted = os.X_OK
-                # A sandbox's user can mount any file of the host at this path.
-                if root.user and opened.st_uid != root.user[0]:
-                    allowed = as_its_user(root, lambda: os.access(held.path, wanted, effective_ids=True))
-                    return "" if allowed else f"uid {root.user[0]} may not open it"
+            same = os.path.samestat(look(path, self._root), opened)
         except OSError as error:
             return f"it can't be opened: {error.strerror}"
-        return ""
+        return "" if same else "it led to another file during the restore"
+
+    def _check_access(self, link: Path) -> None:
+        """A sandbox's user can mount any file of the host at any path, also below /proc and /sys."""
+        assert isinstance(self._root, ContainerRoot) and self._root.user
+        uid, now = self._root.user[0], link.stat()
+        # The link's own permissions show how the file is open (fs/proc/fd.c, tid_fd_update_inode).
+        wanted = os.X_OK if link.name == "cwd" else link.lstat().st_mode >> 6 & (os.R_OK | os.W_OK)
+        if now.st_uid == uid or (now.st_dev, now.st_ino, wanted) in self._allowed:
+            return
+        fd = os.open(link, os.O_PATH)
+        try:
+            if not as_its_user(
+                self._root, lambda: os.access(f"/proc/self/fd/{fd}", wanted, effective_ids=True)
+            ):
+                raise FilesDifferError(count=1, evidence=[f"{os.readlink(link)}: uid {uid} may not open it"])
+        finally:
+            os.close(fd)
+        self._allowed.add((now.st_dev, now.st_ino, wanted))
 
     def _links(self, ns_pid: int, pid: int) -> Iterator[tuple[int, str]]:
         """File ids, each with its link in /proc/PID."""
@@ -124,7 +130,9 @@ class OpenedFiles:
         yield fs.cwd_id, "cwd"
         of_files = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
         vmas = [
-            v for v in images.vmas(self._folder, ns_pid) if v.status & of_files and v.file_id in self._exposed
+            v
+            for v in images.vmas(self._folder, ns_pid)
+            if v.status & of_files and (v.file_id in self._exposed or v.file_id in self._named)
         ]
         mappings = procfs.mappings(pid) if vmas else []
         for vma in vmas:  # the kernel may have merged neighbours

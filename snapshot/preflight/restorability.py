@@ -30,10 +30,7 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.tree import Tree, root_folder
-from cw_snapshot.snapshot.kernel.trusted_paths import (
-    ForeignLinkError,
-    look,
-)
+from cw_snapshot.snapshot.kernel.trusted_paths import ForeignLinkError, look
 from cw_snapshot.snapshot.runtimes import finding
 
 NOT_RESTORABLE = "not-restorable"

@@ -1,0 +1,77 @@
+"""A job's files through a real take and a restore into another container."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.containers.runtimes import Bubblewrap, Podman
+from tests.containers.test_entering import WAITS, counts, into, save, start, taking
+from tests.engine import Engine
+
+pytestmark = pytest.mark.root
+
+JOB = ["setsid", "-w", "python3", "/jobs/own_files.py"]
+
+
+def test_files_are_those_of_the_instant(engine: Engine, podman: Podman) -> None:
+    old = start(podman, [*JOB[2:], "deleted,socket,watch", "/var/run", "/dev/shm", "/opt"])
+    assert engine.ok(*taking(old), "--plan", "--json").json["findings"] == []
+    save(engine, old)
+    new = start(podman, WAITS, options=["--hostname=other"])
+    before = podman.call("diff", new.name).split()
+    engine.ok(*into(new), "--plan")
+    assert sorted(podman.call("diff", new.name).split()) == sorted(before)
+    engine.ok(*into(new))
+    assert int(counts(new)[0]) > 0
+    engine.ok("take", "job")
+    assert "the container's own files: " in engine.ok("show", "latest:job").out
+    engine.ok("repo", "diff", *engine.snapshots())
+    copy = engine.folder / "copy"
+    engine.ok("repo", "init", "--repo", copy)
+    engine.ok("repo", "copy", "latest:job", "--to", copy)
+    engine.ok("verify", "latest:job", "--repo", copy)
+    new.remove()
+    engine.ok(*into(third := start(podman, WAITS)), "--repo", copy)
+    counts(third)
+
+
+def test_a_file_on_a_volume_is_rewound(engine: Engine, podman: Podman, tmp_path: Path) -> None:
+    (data := tmp_path / "data").mkdir()
+    data.chmod(0o777)
+    script = """import ctypes, itertools, os, time
+libc, out = ctypes.CDLL(None), open('/data/out', 'wb', 0)
+assert libc.inotify_add_watch(libc.inotify_init(), b'/data/watched', 0x400) > 0
+for n in itertools.count():
+    assert os.stat('/data/out').st_size == n
+    out.write(b'x'); print(n, flush=True); time.sleep(0.02)"""
+    (data / "watched").touch()
+    save(engine, start(podman, ["python3", "-c", script], f"{data}:/data", user=1000))
+    (data / "watched").unlink()
+    new = start(podman, WAITS, f"{data}:/data", user=1000)
+    assert "/data/out: it grew" in engine.run(*into(new)).err
+    engine.ok(*into(new), "--files", "rewind")
+    counts(new)
+    assert len(list(data.glob("out.cw-tail-*"))) == 1
+    assert new.exec("ls", "-A", "/dev/shm") == ""
+
+
+@pytest.mark.parametrize("features", ["watch", "deleted", "socket"])
+def test_a_sandbox_s_tmpfs(engine: Engine, bubblewrap: Bubblewrap, features: str) -> None:
+    save(engine, start(bubblewrap, [*JOB, features, "/tmp", "/dev/shm"]))
+    engine.ok(*into(new := start(bubblewrap, WAITS)))
+    counts(new)
+
+
+def test_a_sandbox_gets_no_file_that_its_user_cannot_open(
+    engine: Engine, bubblewrap: Bubblewrap, tmp_path: Path
+) -> None:
+    (folder := tmp_path / "folder").mkdir()
+    folder.chmod(0o755)
+    job = ["sh", "-c", 'exec "$@" 7</data', "sh", *JOB, "", "/tmp"]
+    save(engine, start(bubblewrap, job, f"{folder}:/data"))
+    folder.chmod(0o700)
+    new = start(bubblewrap, WAITS, f"{folder}:/data")
+    assert "/data: uid 1000 may not open it" in engine.run(*into(new)).err
+    assert new.exec("ls", "-A", "/tmp") == ""
