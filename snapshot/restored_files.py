@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot import mended_images
-from cw_snapshot.snapshot.files import ghosts, place_evidence, place_restore, watches
+from cw_snapshot.snapshot.files import ghosts, place_evidence, place_restore, projected, watches
 from cw_snapshot.snapshot.files.changes_format import KEY
 from cw_snapshot.snapshot.files.changes_restore import RestoredChanges
 from cw_snapshot.snapshot.files.opened import OpenedFiles
@@ -35,6 +36,12 @@ class RestoredFiles:
         self._changes: RestoredChanges | None = None
         self.records = [FileRecord.from_json(record) for record in metadata["files"]]
         self.places = place_evidence.of_metadata(metadata)
+        self._moved: dict[str, str] = {}
+        if isinstance(root, ContainerRoot):
+            paths = [r.path for r in self.records if not r.writable] + [p.path for p in self.places]
+            moved = self._moved = projected.new_paths(paths, root)
+            self.records = [replace(r, path=moved.get(r.path, r.path)) for r in self.records]
+            self.places = [replace(p, path=moved.get(p.path, p.path)) for p in self.places]
         self.decisions: list[Decision] = []
         self.place_decisions: list[Decision] = []
         self.findings: list[Finding] = []
@@ -87,6 +94,7 @@ class RestoredFiles:
         if self._changes:
             self._changes.write(pour, tag, notes)
             self.records = [self._changes.as_written(record) for record in self.records]
+        projected.rename(images, self._moved)
         ghosts.set_apart(images, tree)
         self._ghosts = ghosts.names(images, root)
         ghosts.remove(self._ghosts, root)  # left by a killed restore

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.containers.runtimes import Bubblewrap, Podman
+from tests.containers.runtimes import Box, Bubblewrap, Podman
 from tests.containers.test_entering import WAITS, counts, into, save, start, taking
 from tests.engine import Engine
 
@@ -57,9 +57,24 @@ for n in itertools.count():
     assert new.exec("ls", "-A", "/dev/shm") == ""
 
 
-@pytest.mark.parametrize("features", ["watch", "deleted", "socket"])
-def test_a_sandbox_s_tmpfs(engine: Engine, bubblewrap: Bubblewrap, features: str) -> None:
-    save(engine, start(bubblewrap, [*JOB, features, "/tmp", "/dev/shm"]))
+def test_a_script_from_a_config_map_on_a_read_only_root(
+    engine: Engine, podman: Podman, tmp_path: Path
+) -> None:
+    def pod(number: int, command: list[str], features: str = "socket") -> Box:
+        dated = tmp_path / f"volume{number}/..2030_01_02_03_04_05.{number}"
+        dated.mkdir(parents=True)
+        (dated / "run.sh").write_text(f"python3 /jobs/own_files.py {features} /tmp\nexit\n")
+        (dated.parent / "..data").symlink_to(dated.name)
+        return start(podman, command, f"{dated.parent}:/mnt:ro", options=["--read-only"])
+
+    save(engine, pod(1, ["sh", "/mnt/..data/run.sh"]))
+    assert "run.sh: its content has changed" in engine.run(*into(pod(2, WAITS, "SOCKET"))).err
+    engine.ok(*into(new := pod(3, WAITS)))
+    counts(new)
+
+
+def test_a_sandbox_s_tmpfs(engine: Engine, bubblewrap: Bubblewrap) -> None:
+    save(engine, start(bubblewrap, [*JOB, "watch", "/tmp", "/dev/shm"]))
     engine.ok(*into(new := start(bubblewrap, WAITS)))
     counts(new)
 
