@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.ownership import UntrustedPathError, check_way, war
 from cw_snapshot.snapshot.kernel.trusted_paths import is_foreign
 
 _OURS = frozenset(
-    {"jobs", "trees", "cluster-jobs", "operations", "policy", "drills", "known-repositories"}
+    {"jobs", "trees", "cluster-jobs", "operations", "policy", "drills", "standbys", "known-repositories"}
     | {"epochs.json", "machine.json", "audit.jsonl", "lost+found"}
 )
 _PUBLIC = ("/tmp", "/var/tmp", "/dev/shm", "/run/lock")

@@ -11,8 +11,9 @@ import sys
 import traceback
 
 from cw_snapshot.coordinator.limits import raise_descriptor_limit
+from cw_snapshot.coordinator.node.local_socket import credentials
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.records import requester
+from cw_snapshot.coordinator.records import audit, requester
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.coordinator.standby.caller import Caller, send
 from cw_snapshot.coordinator.standby.service import NODE
@@ -44,14 +45,20 @@ def _told(error: Exception) -> CwError:
 
 def main(connection: socket.socket) -> None:
     connection.settimeout(deadlines.STANDBY.total_seconds())
+    pid, uid, _ = credentials(connection)
+    requester.act_for({"via": "standby", "uid": uid, "pid": pid})
+    settings = caller = None
     try:
-        caller = Caller(connection, load_settings(os.environ, {}), os.environ[NODE])
+        settings = load_settings(os.environ, {})
+        caller = Caller(connection, settings, os.environ[NODE])
         container = caller.container
         where = {"pid": caller.peer.pid, "container": container.name, "pod": container.pod}
         requester.act_for({"via": "standby", "uid": container.uid, "owner": container.owner, **where})
         _serve(caller)
     except Exception as error:
         told = _told(error)
+        if settings:
+            audit.denied(settings, "standby", told, job=caller.job if caller else None)
         send(connection, f"note {told}")
         send(connection, f"refused {told.exit_code:d}")
     finally:
