@@ -13,7 +13,7 @@ install(TARGETS cw_adopt LIBRARY DESTINATION cw_snapshot/native)
 
 # For containers: preloaded into the criu that dumps, and into the one that restores, whose only plugin it is.
 add_library(cw_outside MODULE outside.c)
-add_library(cw_inside MODULE inside.c fresh_proc.c)
+add_library(cw_inside MODULE inside.c as_user.c fresh_proc.c)
 set_target_properties(cw_outside cw_inside PROPERTIES PREFIX "")
 install(TARGETS cw_outside LIBRARY DESTINATION cw_snapshot/native)
 install(TARGETS cw_inside LIBRARY DESTINATION cw_snapshot/native/criu-inside)

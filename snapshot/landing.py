@@ -217,6 +217,9 @@ class ContainerLanding(Landing):
             yield given
 
     def start_restorer(self, criu: Criu, folder: Path, **options: Any) -> tuple[Launched, CriuSession, int]:
+        if isinstance(self.root, ContainerRoot) and self.root.user:  # criu_cow_c/as_user.c
+            uid, gid, groups = self.root.user
+            options["environment"] |= {"CW_AS_USER": " ".join(map(str, (uid, gid, *groups)))}
         with self._descriptors() as given:
             started = launch.start_restorer(criu, folder, **options, container=given)
         try:

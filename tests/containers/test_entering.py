@@ -17,7 +17,7 @@ from cw_snapshot.snapshot.runtimes import finding
 from tests import fake_gpu
 from tests.build import compile_c
 from tests.containers.image import JOBS, OTHER_IMAGE
-from tests.containers.runtimes import Box, Bubblewrap, Podman, Runtime, sandbox
+from tests.containers.runtimes import Box, Bubblewrap, Podman, Runtime, as_user, sandbox
 from tests.engine import Engine, alive, consecutive, eventually
 from tests.root.test_kill_table import die, sockets_in_repair, zombies
 
@@ -108,10 +108,9 @@ def test_dead_shadows_do_not_pile_up_below_pid_1(engine: Engine, podman: Podman)
     box = start(podman, PAIR)
     engine.ok(*taking(box))
     earlier = zombies(box.pid)
-    engine.ok("take", "job")
+    engine.ok(*taking(box))
     assert earlier and not set(earlier) & set(zombies(box.pid))
-    counts(box)
-    engine.ok("take", "job", "--stop")
+    engine.ok(*taking(box), "--stop")
     assert box.wait() == 128 + signal.SIGKILL
 
 
@@ -165,10 +164,10 @@ def tables(box: Box) -> list[tuple[str, str]]:
 @pytest.mark.parametrize("init", [[], pytest.param(["tini", "--"], marks=pytest.mark.slow)])
 def test_a_killed_take_leaves_the_container_running(engine: Engine, podman: Podman, init: list[str]) -> None:
     box = start(podman, [*init, *PAIR])
-    engine.ok(*taking(box))
+    words = taking(box)
     before, pids = tables(box), [member.pid for member in tree.find(box.pid).living]
     for phase in ("open", "stop", "skeleton", "shadow", "go", "streams"):
-        assert die(engine, "command", f"after:{phase}", "take", "job").returncode == -signal.SIGKILL
+        assert die(engine, "command", f"after:{phase}", *words).returncode == -signal.SIGKILL
         eventually("the guard is done", lambda: all(left.startswith("shadow") for left in engine.leftovers()))
         eventually("no shadow lives", lambda: [m.pid for m in tree.find(box.pid).living] == pids)
         counts(box)
@@ -196,7 +195,9 @@ def test_containers_that_do_not_fit_are_refused(engine: Engine, podman: Podman) 
     refused(engine, ["restore", "latest:job"], "--into")
     other = podman.run(WAITS, image=OTHER_IMAGE, options=["--cap-drop=chown"])
     refused(engine, [*into(other), "--trust"], "another image", "at /jobs", "lacks the capabilities 0x1 ")
-    refused(engine, [*into(start(podman, WAITS, user=1000)), "--trust"], "uid 0")
+    demoted = start(podman, [*as_user(1000), *WAITS])
+    eventually("it waits", lambda: procfs.read_stat(demoted.pid).comm == "sleep")
+    refused(engine, [*into(demoted), "--trust"], "the job has uid 0, the container 1000")
     # Its first process hides the capability.
     tracer = start(podman, ["setpriv", "--bounding-set=-sys_ptrace", *PAIR], options=["--cap-add=sys_ptrace"])
     refused(engine, into(tracer), "CAP_SYS_PTRACE")

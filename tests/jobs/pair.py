@@ -1,12 +1,17 @@
 """Two processes that count together over TCP. The first has a second thread; SIGUSR1 ends it with 7."""
 
 import itertools
+import multiprocessing
 import os
+import tempfile
 import signal
 import socket
 import threading
 import time
 
+# What criu has to make by name, or finds in /proc and /dev.
+held = [multiprocessing.Lock(), os.open("/proc/self/stat", os.O_RDONLY), os.openpty()]
+named = socket.create_server(f"{tempfile.mkdtemp()}/socket", family=socket.AF_UNIX)
 listener = socket.create_server(("127.0.0.1", 7000))
 near = socket.create_connection(("127.0.0.1", 7000))
 far, _ = listener.accept()
