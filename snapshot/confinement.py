@@ -21,10 +21,11 @@ _WORD = 32
 
 def _cores(folder: Path, task: images.ImagedTask) -> Iterator[tuple[Path, Any]]:
     """The images of a process's threads, the main thread first. A zombie has none."""
+    if not images.has_memory(folder, task.ns_pid):
+        return  # criu leaves its list of threads uninitialized
     for tid in dict.fromkeys((task.ns_pid, *task.threads)):
         (core,) = images.load(path := folder / f"core-{tid}.img", "core", "core_entry")
-        if core.HasField("thread_core"):
-            yield path, core
+        yield path, core
 
 
 def needs(folder: Path) -> dict[str, Any]:

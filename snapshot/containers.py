@@ -20,9 +20,11 @@ from pathlib import Path
 
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import procfs, rights
 from cw_snapshot.snapshot.kernel.procfs import PROC
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot
 from cw_snapshot.snapshot.native import plugin_dir
+from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container
 
 NEEDS = "CAP_SYS_ADMIN, CAP_SYS_PTRACE, CAP_NET_ADMIN, CAP_SYS_TIME and no seccomp profile"
 """What a container needs for cw-snapshot to work inside."""
@@ -82,12 +84,29 @@ def root_identity() -> str:
     return f"{os.statvfs('/').f_fsid:x}:{Path('/').stat().st_ino}"
 
 
+def root_of(pid: int, container: Container) -> ContainerRoot:
+    """The root folder of a container's process. A user has chosen a sandbox's mounts even if the process is
+    in our user namespace: after a restore, or with a setuid runtime."""
+    root = ContainerRoot(pid, container.upper)
+    if container.runtime == SANDBOX and (user := rights.of_process(pid)).uid:
+        root.user = user.uid, user.gid, list(user.groups)
+    return root
+
+
+def has_nodes_root(pid: int) -> bool:
+    """Whether a process has our root folder, or that of pid 1."""
+    theirs = (PROC / str(pid) / "root").stat()
+    with suppress(PermissionError):
+        return any(os.path.samestat(theirs, root.stat()) for root in (Path("/"), PROC / "1/root"))
+    return False
+
+
 def refusal(pid: int, why: str) -> Finding:
     """The finding about a job whose namespaces we don't enter."""
     return Finding(
         "container",
         Severity.REFUSAL,
-        "the job runs in a container or sandbox, and can't be taken from outside, even with --force",
+        "the job runs in a container or sandbox that can't be taken from outside, even with --force",
         f"pid {pid}: {why}",
         f"start it with `cw-snapshot run` inside the container and take it there; that needs {NEEDS}",
     )

@@ -17,7 +17,7 @@ from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import confinement, container_stdio, launch, privileges, skeleton
-from cw_snapshot.snapshot.containers import Namespace
+from cw_snapshot.snapshot.containers import Namespace, has_nodes_root, root_of
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.criu.session import CriuSession
@@ -132,7 +132,7 @@ class ContainerLanding(Landing):
             if (container := finding.of_pid(into.pid)) is None:
                 raise PlaceholderUnusableError(pid=into.pid, why="that process is in no container")
             self.container = container
-            self.root = ContainerRoot(into.pid, container.upper)
+            self.root = root_of(into.pid, container)
 
     @contextmanager
     def _step(self, what: str) -> Iterator[None]:
@@ -226,10 +226,16 @@ class ContainerLanding(Landing):
             # criu opens and creates files as root, by names that the container can change.
             with self._step("banning symbolic links"):
                 symlink_ban.apply(started[0].init, ban=True)
+                self._confirm_root(started[0].init)
         except BaseException:
             started[1].close()  # criu exits, and cw-init with it
             raise
         return started
+
+    def _confirm_root(self, init: int) -> None:
+        """A sandbox's user could change its mounts until cw-init had copied them."""
+        if has_nodes_root(init) or not (procfs.PROC / str(init) / "root").samefile(self.root):
+            raise PlaceholderUnusableError(pid=self._into.pid, why="its root folder has changed")
 
     def admit(self, session: CriuSession, launched: Launched, limit: timedelta) -> None:
         """The cgroups come last: their device rules would falsify what criu finds out about the kernel, and

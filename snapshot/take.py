@@ -25,6 +25,7 @@ from typing import Any
 
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot import describe, mended_images, skeleton
+from cw_snapshot.snapshot.containers import root_of
 from cw_snapshot.snapshot.cost.predict import JobFacts
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
@@ -35,7 +36,6 @@ from cw_snapshot.snapshot.guard import Guard, NoGuardError, claim, put_right
 from cw_snapshot.snapshot.image_streams import image_streams
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
-from cw_snapshot.snapshot.kernel.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.memory import vm_flags
 from cw_snapshot.snapshot.memory.journal import Fault, Journal, PluginStats, State
@@ -107,7 +107,7 @@ class NodeTake:
         ours = trees.root_folder(tree.root.pid)
         self.container = box = container_of(tree.root.pid)
         """The container that the tree runs in, if we are outside."""
-        self._root_dir = ContainerRoot(tree.root.pid, box.upper) if box else ours
+        self._root_dir = root_of(tree.root.pid, box) if box else ours
         self._space = 0
         self._way: Entrance | None = None
         self._foresight: dict[int, Foresight] = {}

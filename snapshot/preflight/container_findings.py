@@ -31,6 +31,8 @@ def obstacles(pid: int) -> list[Finding]:
 def _why(pid: int) -> Iterator[tuple[str, str]]:
     if (foreign := containers.UserNamespace(pid).why_foreign()) and (why := _remapping(pid)):
         yield f"{foreign}, {why}", _OWN_IDS
+    elif containers.has_nodes_root(pid):  # restored, it would pass for a job whose mounts root has made
+        yield f"{foreign or 'it is a sandbox'}, on the node's root folder", "give it a root folder of its own"
     elif not containers.MountNamespace(pid).is_root_of(pid):
         yield "its root folder is a chroot", "use a runtime that calls pivot_root, and no chroot inside"
     elif not _has_proc(pid):

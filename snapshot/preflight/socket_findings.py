@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.network import mptcp
@@ -17,6 +16,7 @@ from cw_snapshot.snapshot.network.socket_peers import (
     unix_peers,
     unix_sockets,
 )
+from cw_snapshot.snapshot.network.spaces import network_of
 
 _MOST_CONNECTIONS = 640
 """criu holds a descriptor of every connected TCP socket and up to 252 more while it fetches them
@@ -50,10 +50,11 @@ def findings(tree: Tree, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
             "a connection to a process outside the job: after a restore it is reset",
             f"{holder[connection.inode]} {connection}",
         )
-    if procfs.namespace(tree.root.pid, "net") != procfs.namespace(os.getpid(), "net"):
-        return  # criu itself refuses any that we miss
+    peers = {}
+    with suppress(PermissionError), network_of(tree.root.pid):  # criu itself refuses any that we miss
+        peers = unix_peers()
     kinds = unix_sockets(tree.root.pid)
-    for inode, peer in unix_peers().items():
+    for inode, peer in peers.items():
         if inode in holder and peer not in holder and kinds.get(inode) == SOCK_STREAM:
             yield Finding(
                 "unix-outside",

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from cw_snapshot.snapshot.containers import root_of
 from cw_snapshot.snapshot.kernel import nft, procfs, tree
 from cw_snapshot.snapshot.kernel.rights import of_process
 from cw_snapshot.snapshot.network.spaces import network_of
@@ -19,7 +21,7 @@ from tests.build import compile_c
 from tests.containers.image import JOBS, OTHER_IMAGE
 from tests.containers.runtimes import Box, Bubblewrap, Podman, Runtime, as_user, sandbox
 from tests.engine import Engine, alive, consecutive, eventually
-from tests.root.test_kill_table import die, sockets_in_repair, zombies
+from tests.root.test_kill_table import DIE, die, sockets_in_repair, zombies
 
 pytestmark = pytest.mark.root
 
@@ -95,6 +97,7 @@ def test_a_job_goes_through_two_new_containers(
         for member in tree.find(root).living:
             assert place(member.pid) == place(box.pid)
             assert all(rights(tid) == rights(box.pid) for tid in procfs.thread_ids(member.pid))
+        assert bool(root_of(root, finding.of_pid(root)).user) == (kind == "bubblewrap")
         assert masks(root) == masks(box.pid)
         assert int(rights(init)["CapPrm"], 16).bit_count() == 2
         if not last:
@@ -112,6 +115,8 @@ def test_dead_shadows_do_not_pile_up_below_pid_1(engine: Engine, podman: Podman)
     assert earlier and not set(earlier) & set(zombies(box.pid))
     engine.ok(*taking(box), "--stop")
     assert box.wait() == 128 + signal.SIGKILL
+    engine.ok(*into(box := start(podman, WAITS)))
+    counts(box)
 
 
 MARKER = """
@@ -199,9 +204,11 @@ def test_containers_that_do_not_fit_are_refused(engine: Engine, podman: Podman) 
     eventually("it waits", lambda: procfs.read_stat(demoted.pid).comm == "sleep")
     refused(engine, [*into(demoted), "--trust"], "the job has uid 0, the container 1000")
     # Its first process hides the capability.
-    tracer = start(podman, ["setpriv", "--bounding-set=-sys_ptrace", *PAIR], options=["--cap-add=sys_ptrace"])
+    tracer = start(
+        podman, ["setpriv", "--bounding-set=-sys_ptrace", *WAITS], options=["--cap-add=sys_ptrace"]
+    )
     refused(engine, into(tracer), "CAP_SYS_PTRACE")
-    refused(engine, taking(tracer), "CAP_SYS_PTRACE")
+    refused(engine, ["take", "--pid", str(tracer.pid)], "CAP_SYS_PTRACE")
 
 
 def test_a_stricter_container_confines_the_job(engine: Engine, podman: Podman) -> None:
@@ -219,10 +226,17 @@ def test_a_stricter_container_confines_the_job(engine: Engine, podman: Podman) -
     assert [job["exit_code"] for job in engine.ok("ps", "--all", "--json").json["jobs"]] == [7]
 
 
-def test_uid_0_of_the_container_cannot_inspect_cw_init(engine: Engine, podman: Podman) -> None:
+def test_criu_and_cw_init_are_shielded_from_the_container(engine: Engine, podman: Podman) -> None:
     save(engine, start(podman, ["tini", "--", *PAIR]))
     box = start(podman, WAITS)
-    engine.ok(*into(box))
+    held = engine.other_process(
+        [sys.executable, DIE, "hang", "before:_lock", *into(box)], env=engine.environment
+    )
+    eventually("criu waits for the request", lambda: procfs.read_stat(held.pid).state in "TZ")
+    (init,) = procfs.children(box.pid)
+    assert not Path(f"/proc/{init}/root/bin/sh").exists(), "criu would follow the container's links"
+    held.send_signal(signal.SIGCONT)
+    assert held.wait() == 0 and Path(f"/proc/{init}/root/bin/sh").exists()
     script = "cd /proc/$(pgrep -x cw-init) && cat comm && readlink exe root cwd fd/*"
     assert box.exec("sh", "-c", script, check=False) == "cw-init\n"
 
@@ -242,11 +256,13 @@ def test_other_sandboxes_are_refused_by_name(
     refused(engine, ["take", "--pid", str(box.pid), "--force"], reason)
 
 
-def test_a_range_of_uids_is_refused_by_name(engine: Engine) -> None:
+@pytest.mark.parametrize(("more", "reason"), [("1 100000 65536\n", "subuid"), ("", "the node's root folder")])
+def test_bare_user_namespaces_are_refused_by_name(engine: Engine, more: str, reason: str) -> None:
     pid = engine.other_process(["unshare", "--user", *WAITS], stdin=-3, stdout=-3, stderr=-3).pid
     eventually("it waits", lambda: procfs.read_stat(pid).comm == "sleep")
-    Path(f"/proc/{pid}/uid_map").write_text("0 0 1\n1 100000 65536\n")
-    refused(engine, ["take", "--pid", str(pid), "--force"], "subuid")
+    for kind in ("uid", "gid"):
+        Path(f"/proc/{pid}/{kind}_map").write_text(f"0 0 1\n{more}")
+    refused(engine, ["take", "--pid", str(pid), "--force"], reason)
 
 
 def test_streams_that_were_opened_outside(engine: Engine, tmp_path: Path) -> None:
@@ -270,8 +286,8 @@ def test_streams_that_were_opened_outside(engine: Engine, tmp_path: Path) -> Non
     with ours, theirs, (tmp_path / "new").open("w") as log:
         engine.ok("restore", "latest:job", "--into", str(boxed(WAITS, stdout=log, stderr=theirs)))
         assert ours.recv(3) == b"err"
-    eventually("it writes", lambda: (tmp_path / "new").read_text().startswith("out"))
-    assert os.readlink(f"/proc/{engine.root('job')}/fd/0") == os.devnull
+        eventually("it writes", lambda: (tmp_path / "new").read_text().startswith("out"))
+        assert os.readlink(f"/proc/{engine.root('job')}/fd/0") == os.devnull
 
 
 def test_a_gpu_job(engine: Engine, podman: Podman, tmp_path: Path) -> None:

@@ -3,9 +3,9 @@
 import itertools
 import multiprocessing
 import os
-import tempfile
 import signal
 import socket
+import tempfile
 import threading
 import time
 

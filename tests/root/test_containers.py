@@ -123,15 +123,10 @@ def failures(done: Done) -> list[str]:
     return [finding["code"] for finding in done.json["findings"] if finding["severity"] == "refusal"]
 
 
-def test_a_container_is_not_taken_from_outside(engine: Engine) -> None:
-    pid = sleeper(engine, with_own_root(engine))
-    plan = engine.run("take", "--pid", str(pid), "--plan", "--json")
-    assert plan.code == 3 and "container" in failures(plan)
-    forced = engine.run("take", "--pid", str(pid), "--force")
-    assert forced.code == 3, forced.err
-    assert f"pid {pid}: it has another root folder" in forced.err
-    assert procfs.read_stat(pid).state == "S"
-    assert engine.snapshots() == []
+def test_criu_never_runs_in_another_root_folder(engine: Engine) -> None:
+    with pytest.raises(PreflightRefusedError) as refused:
+        entrance(sleeper(engine, with_own_root(engine)))
+    assert "it has another root folder" in refused.value.evidence[0]
 
 
 @pytest.mark.parametrize("place", ["system", "criu", "plugin"])

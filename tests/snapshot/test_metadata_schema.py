@@ -1,9 +1,11 @@
 from __future__ import annotations
 
 import copy
+import json
 import os
 from collections.abc import Iterator
 from dataclasses import asdict
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -30,6 +32,15 @@ def test_what_a_take_writes() -> None:
     assert fault_in(tree_facts(gpu=GPU)) is None
     odd = FileRecord(1, "/data", 0, (1 << 64) - 1, 10, 0o100644)
     assert fault_in(tree_facts(files=[asdict(odd)])) is None
+
+
+def test_a_container_s_tree_stays_readable() -> None:
+    """The golden file is from a take of a podman container."""
+    stored = json.loads((Path(__file__).parent / "golden/container.json").read_text())
+    assert fault_in(tree_facts() | stored) is None
+    assert fault_in(tree_facts() | {"container": stored["container"]})
+    stored["container"]["stdio"]["pipe:[1]"] = 4
+    assert fault_in(tree_facts() | stored)
 
 
 @pytest.mark.parametrize("seconds", [-(1 << 63), -62_135_596_800, 253_402_214_400, (1 << 63) - 1])
