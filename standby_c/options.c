@@ -83,12 +83,13 @@ static int signal_of(const char *name)
 	static const struct { const char *name; int number; } allowed[] = {
 		{ "USR1", SIGUSR1 }, { "USR2", SIGUSR2 }, { "TERM", SIGTERM },
 		{ "HUP", SIGHUP },   { "INT", SIGINT },	  { "XCPU", SIGXCPU },
+		{ "WINCH", SIGWINCH }, /* harmless where a scheduler signals every process of the job */
 	};
 
 	for (size_t i = 0; i < sizeof(allowed) / sizeof(*allowed); i++)
 		if (!strcasecmp(name + (strncasecmp(name, "SIG", 3) ? 0 : 3), allowed[i].name))
 			return allowed[i].number;
-	wrong("--on-signal takes USR1, USR2, TERM, HUP, INT or XCPU, not ", name);
+	wrong("--on-signal takes USR1, USR2, TERM, HUP, INT, XCPU or WINCH, not ", name);
 }
 
 static double seconds_of(const char *text)

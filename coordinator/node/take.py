@@ -38,7 +38,6 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.preflight import restorability
 from cw_snapshot.snapshot.preflight.rules import PreflightRefusedError
-from cw_snapshot.snapshot.runtimes.finding import of_pid
 from cw_snapshot.snapshot.take import NodeTake
 from cw_snapshot.storage.writer import TreeWriter
 
@@ -152,7 +151,7 @@ class TakeWork(Work):
         if not self._order.stop:
             refuse_if_too_long(predicted, self._settings.max_pause, evidence)
         self._node = node
-        container = of_pid(self._root)
+        container = node.container
         place.stage("pause")
         return {
             **({"container": container.to_json(), "owner": container.owner} if container else {}),
