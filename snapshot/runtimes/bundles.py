@@ -86,8 +86,7 @@ def running() -> list[Bundle]:
     found: list[Bundle] = []
     for name in filter(str.isdigit, os.listdir(PROC)):
         with suppress(*UNREADABLE):
-            # Not the process's name: a user chooses that even for a setuid program.
-            program = os.readlink(f"/proc/{name}/exe").removesuffix(" (deleted)").rpartition("/")[2]
+            program = program_of(int(name))
             if (program == "conmon" or program.startswith(_SHIM)) and _is_root(int(name)):
                 words = os.fsdecode((PROC / name / "cmdline").read_bytes()).split("\0")
                 monitor = Monitor(int(name), dict(reversed(list(pairwise(words)))))
@@ -95,6 +94,11 @@ def running() -> list[Bundle]:
     with suppress(OSError):
         found += _of_runc({bundle.id for bundle in found})
     return [bundle for bundle in found if bundle.name]
+
+
+def program_of(pid: int) -> str:
+    """The name of a process's executable. Its own name is a user's choice, even with a setuid program."""
+    return os.readlink(f"/proc/{pid}/exe").removesuffix(" (deleted)").rpartition("/")[2]
 
 
 def _is_root(pid: int) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import sys
 from contextlib import ExitStack, suppress
 from itertools import takewhile
@@ -11,6 +12,7 @@ from itertools import takewhile
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.runtimes import mounts
+from cw_snapshot.snapshot.runtimes.bundles import program_of
 from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container, Volume
 
 _NS_GET_PARENT, _NS_GET_OWNER_UID = 0xB702, 0xB704
@@ -32,26 +34,45 @@ def _is_at(pid: int, wanted: tuple[int, int, int]) -> bool:
 def of_pid(pid: int) -> Container | None:
     """The sandbox of a process whose :func:`place` is not ours. None for a plain chroot, and for a process of
     the host as seen from a pod."""
+    pid = _placeholder_of(pid) or pid
     there, creator = place(pid), _creator(pid)
     # The link gives the path from the root of the process's mount namespace.
     if creator is None and (os.readlink(f"/proc/{pid}/root") != "/" or _is_at(1, there)):
         return None
     first = procfs.read_stat([pid, *takewhile(lambda p: _is_at(p, there), procfs.ancestors(pid))][-1])
     name = f"{first.pid}-{first.starttime}"
-    volumes = (
-        Volume(point, mount.source, mount.read_only)
-        for point, mount in sorted(mounts.of(first.pid).items())
-        if not mounts.is_runtimes_own(point) and (mount.kind, mount.source) != ("tmpfs", "/")
-    )
     return Container(
         SANDBOX,
         name,
         name,
         first.pid,
         uid=_starter(first) if creator is None else creator,
-        volumes=tuple(volumes),
+        volumes=_volumes(first.pid),
         own_network=procfs.namespace(first.pid, "net") != procfs.namespace(os.getpid(), "net"),
     )
+
+
+def _placeholder_of(pid: int) -> int | None:
+    """The process whose sandbox a job was restored into. The job is outside its user namespace, and has a
+    cw-init of root's for a parent, which holds a pidfd of it."""
+    for one in (pid, *procfs.ancestors(pid)):
+        with suppress(PermissionError):
+            if program_of(one) != "cw-init" or procfs.status(one)["Uid"].split()[0] != "0":
+                continue
+            options = (PROC / str(one) / "cmdline").read_bytes().partition(b"\0--\0")[0]
+            if fd := re.search(rb"\0--placeholder[=\0](\d+)", options):
+                return int(procfs.fdinfo(one, int(fd[1])).partition("\nPid:")[2].partition("\n")[0])
+    return None
+
+
+def _volumes(pid: int) -> tuple[Volume, ...]:
+    """Without the mounts within them, which come along and differ between nodes."""
+    found: list[Volume] = []
+    for point, mount in sorted(mounts.of(pid).items()):
+        within = any(point.startswith(f"{volume.destination}/") for volume in found)
+        if not within and not mounts.is_runtimes_own(point) and (mount.kind, mount.source) != ("tmpfs", "/"):
+            found.append(Volume(point, mount.source, mount.read_only))
+    return tuple(found)
 
 
 def _creator(pid: int) -> int | None:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
 
-from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.runtimes import finding
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.runtimes import bundles, finding
 from cw_snapshot.snapshot.runtimes.container import Volume
-from tests.containers.image import IMAGE, OTHER_IMAGE
+from tests.containers.image import IMAGE, OTHER_IMAGE, root
+from tests.containers.runtimes import as_user
+from tests.engine import eventually
 
 pytestmark = pytest.mark.root
 IDLE = ["sh", "-c", "echo ready; exec sleep infinity"]
@@ -52,3 +56,75 @@ def test_a_sandbox_belongs_to_who_made_it(bubblewrap, tmp_path, options):
     assert "/data" in [volume.destination for volume in found.volumes]
     assert finding.of_pid(finding.job_root(found)) == found
     assert box.exec("id", "-u") == "1234\n"
+
+
+def test_a_process_that_came_later_is_found_by_its_cgroup(podman):
+    first = podman.run(IDLE)
+    second = podman.run(IDLE, user=1000, options=[f"--pid=container:{first.name}"])
+    second.exec("sh", "-c", "sleep infinity >/dev/null 2>&1 &")
+    [orphan] = procfs.children(first.pid)
+    assert finding.of_pid(orphan).name == second.name
+
+    assert finding.by_name(str(cgroups.folders([orphan], "memory")[0])).name == second.name
+    with pytest.raises(finding.AmbiguousContainerError):
+        finding.by_name(f"/{podman.yard.name}")
+
+
+def test_an_init_with_two_children_has_no_single_job(podman):
+    box = podman.run(["tini", "--", "sh", "-c", '(sleep infinity &); exec "$@"', "sh", *IDLE])
+    box.await_log("ready")
+    with pytest.raises(finding.NoJobInContainerError, match="tini has 2 children"):
+        finding.job_root(finding.of_pid(box.pid))
+
+
+def test_a_chroot_is_no_container(engine):
+    process = engine.other_process(["unshare", "--mount", f"--root={root()}", "sleep", "infinity"])
+    eventually("it sleeps", lambda: procfs.read_stat(process.pid).comm == "sleep")
+    assert finding.of_pid(process.pid) is None
+
+
+def annotations(namespace: str) -> list[str]:
+    notes = {"sandbox-namespace": namespace, "sandbox-name": "pod", "image-name": IMAGE}
+    notes |= {"container-name": "train", "container-type": "container"}
+    return [f"--annotation=io.kubernetes.cri.{key}={value}" for key, value in notes.items()]
+
+
+@pytest.mark.parametrize("kind", ["podman", "containerd"])
+def test_a_container_does_not_choose_its_owner(request, kind):
+    notes = ["--annotation=io.container.manager=cri-o", "--annotation=io.kubernetes.pod.namespace=team"]
+    runtime = request.getfixturevalue(kind)
+    box = runtime.run([*as_user(1000), *IDLE], options=notes + annotations("team"))
+    box.await_log("ready")
+    assert finding.of_pid(box.pid).owner == "uid:0"
+
+
+def test_only_a_monitor_with_roots_powers_is_believed(podman, engine, lasting):
+    """A shell named conmon offers a real bundle for its child."""
+    real = podman.run(IDLE)
+    [bundle] = (bundle for bundle in bundles.running() if bundle.name == real.name)
+    lasting.chmod(0o755)
+    shutil.copy("/bin/sh", lasting / "conmon")
+
+    def believed(*front: str, writer: int = 0) -> bool:
+        name, pidfile = f"{real.name}-twin", lasting / "pid"
+        words = ["-c", "sleep infinity; :", "sh", "-n", name, "-b", bundle.folder, "-p", pidfile]
+        monitor = engine.other_process([*front, lasting / "conmon", *words])
+        pidfile.write_text(str(eventually("it has a child", lambda: procfs.children(monitor.pid))[0]))
+        shutil.chown(pidfile, writer)
+        names = [found.name for found in bundles.running()]
+        engine.end_others()
+        return name in names
+
+    assert believed()
+    assert not believed(writer=1000)
+    assert not believed(*as_user(1000))
+    assert not believed("unshare", "--map-root-user")
+    assert not believed("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin")
+
+
+def test_a_restored_job_belongs_to_its_new_sandbox(bubblewrap, engine):
+    first, second = bubblewrap.run(["setsid", *IDLE]), bubblewrap.run(IDLE)
+    eventually("it sleeps", lambda: procfs.read_stat(first.pid).comm == "sleep")
+    engine.take("job", "--pid", str(first.pid), "--stop")
+    engine.restore("latest:job", "--into", str(second.pid))
+    assert finding.of_pid(engine.root("job")) == finding.of_pid(second.pid)

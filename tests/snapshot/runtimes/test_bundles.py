@@ -1,0 +1,68 @@
+"""What is read from monitors, OCI configurations and mount tables."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+from hypothesis import given, seed
+from hypothesis import strategies as st
+
+from cw_snapshot.errors import UsageError
+from cw_snapshot.snapshot.runtimes import bundles, facts, finding, mounts
+
+NOTES = {
+    "io.container.manager": "cri-o",
+    "io.kubernetes.pod.namespace": "forged",
+    "io.kubernetes.cri.container-type": "container",
+    "io.kubernetes.cri.container-name": "main",
+    "io.kubernetes.cri.image-name": "image",
+    "io.kubernetes.cri.sandbox-name": "noted-0",
+    "io.kubernetes.cri.sandbox-namespace": "noted",
+}
+CRIO = "k8s_train_llama-0_team_1f-2e_3"
+
+
+@pytest.mark.parametrize(
+    ("runtime", "name", "options", "expected"),
+    [
+        ("podman", CRIO, {}, ("cri-o", "team", "llama-0", "train")),
+        ("podman", CRIO.replace("train", "POD"), {}, ("cri-o", "team", "llama-0", "")),
+        ("podman", CRIO, {"--api-version": "1"}, ("podman", "", "", CRIO)),
+        ("containerd", "id", {"-namespace": "k8s.io"}, ("containerd", "noted", "noted-0", "main")),
+        ("containerd", "id", {"-namespace": "default"}, ("containerd", "", "", "id")),
+        ("containerd", "id", {"-namespace": "moby"}, ("docker", "", "", "id")),
+    ],
+)
+def test_the_monitor_decides_what_is_a_pod(runtime, name, options, expected):
+    monitor = bundles.Monitor(1, options)
+    found = bundles.named(bundles.Bundle(runtime, "id", name, 2, monitor, Path(), {"annotations": NOTES}))
+    assert (found.runtime, found.namespace, found.pod, found.name) == expected
+
+
+@pytest.mark.parametrize("text", ["", "pod", "/pod", "team/", "a/b/c/d"])
+def test_a_pod_needs_its_namespace(text):
+    with pytest.raises(UsageError):
+        finding.by_pod(text)
+
+
+def test_a_mapped_user_counts_as_the_hosts():
+    ranges = [{"containerID": 0, "hostID": 7, "size": 1}, {"containerID": 1, "hostID": 5000, "size": 100}]
+    assert facts.host_uid({"process": {"user": {"uid": 1}}, "linux": {"uidMappings": ranges}}) == 5000
+
+
+def test_unlimited_is_no_limit():
+    resources = {"memory": {"limit": -1}, "cpu": {"quota": 75_000, "period": 50_000}, "pids": {"limit": 0}}
+    assert facts.limits({"linux": {"resources": resources}}) == {"cpus": 1.5}
+
+
+@seed(1)
+@given(st.lists(st.binary(max_size=3) | st.sampled_from([b" - ", b"\n", b",upperdir=", b"\\040"])))
+def test_any_path_survives_the_mount_table(parts):
+    path = b"/" + b"".join(parts)
+    word = re.sub(rb"[ \t\n\\,]", lambda found: b"\\%03o" % found[0][0], path)
+    line = b"2 1 0:9 %s %s ro,nosuid shared:1 - overlay - rw,upperdir=%s,workdir=/w\n" % (word, word, word)
+    text = os.fsdecode(path)
+    assert mounts.parse(line) == [mounts.Mount(text, text, True, "overlay", text)]
