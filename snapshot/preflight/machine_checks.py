@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, NativePartsMissingError
-from cw_snapshot.snapshot import platform_facts
+from cw_snapshot.snapshot import containers, platform_facts
 from cw_snapshot.snapshot.criu.binary import Criu, find_criu, rpc
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.backend import AmdBackend, GpuBackend, Needs
@@ -57,6 +57,9 @@ CAPABILITIES = {
 """Each capability's number (linux/capability.h), and what fails without it."""
 
 _ESSENTIAL = {"sys_ptrace", "sys_admin", "net_admin", "sys_time", "sys_chroot"}
+_ALL_UIDS = ["0", "0", "4294967295"]
+"""The uid_map of the host (user_namespaces(7))."""
+_FROM_THE_NODE = "run cw-snapshot on the node, which can take an unprivileged container's job"
 
 
 def _ok(code: str, what: str) -> Finding:
@@ -72,19 +75,32 @@ def _fail(code: str, what: str, evidence: str = "", fix: str = "") -> Finding:
 
 
 def check_root() -> Finding:
+    mapped = Path("/proc/self/uid_map")
+    if mapped.exists() and (words := mapped.read_text().split()) != _ALL_UIDS:
+        what = "runs in a user namespace, whose root can't take or restore jobs"
+        return _fail("root", what, f"{mapped}: {' '.join(words)}", _FROM_THE_NODE)
     if os.geteuid() == 0:
         return _ok("root", "runs as root")
     return _fail("root", "does not run as root", f"uid {os.geteuid()}", "use sudo")
 
 
-def check_capabilities() -> Iterable[Finding]:
+def _missing_capabilities() -> dict[str, str]:
     effective = int(procfs.status(os.getpid())["CapEff"], 16)
     missing = {name: cost for name, (bit, cost) in CAPABILITIES.items() if not effective >> bit & 1}
+    if "sys_admin" not in missing:
+        missing.pop("checkpoint_restore", None)  # a part of it: capabilities(7)
+    return missing
+
+
+def check_capabilities() -> Iterable[Finding]:
+    missing = _missing_capabilities()
     if not missing:
         yield _ok("capabilities", "all needed capabilities are present")
     for name, cost in missing.items():
         make = _fail if name in _ESSENTIAL else _warn
         fix = f"grant CAP_{name.upper()} (systemd: CapabilityBoundingSet=, containers: capabilities.add)"
+        if name == "sys_admin" and containers.inside():
+            fix += f", or {_FROM_THE_NODE}"
         yield make(
             f"cap-{name.replace('_', '-')}",
             f"CAP_{name.upper()} is missing: {cost}",
@@ -145,6 +161,7 @@ def check_criu() -> Iterable[Finding]:
     works, printed = criu.check()
     if works:
         yield _ok("criu-check", "criu check passes")
+        yield from _criu_features(criu)  # a criu that can't start would seem to lack them all
     else:
         yield _fail(
             "criu-check",
@@ -152,7 +169,6 @@ def check_criu() -> Iterable[Finding]:
             printed,
             "fix the failures above, if any; else use a newer criu",
         )
-    yield from _criu_features(criu)
     try:
         rpc()
         yield _ok("pycriu", f"pycriu at {criu.pycriu}")
@@ -202,7 +218,7 @@ def check_nftables() -> Finding:
             "nftables",
             "the kernel's nftables can't be used: TCP connections can't be locked during a dump",
             done.stderr.strip(),
-            "load the module nf_tables",
+            "grant CAP_NET_ADMIN" if "net_admin" in _missing_capabilities() else "load the module nf_tables",
         )
     return _ok("nftables", "nftables works")
 
@@ -263,7 +279,7 @@ def check_limits() -> Iterable[Finding]:
             "tmpfs",
             "/dev/shm has little room for criu's images",
             f"{shm.free >> 20} MiB free",
-            "mount -o remount,size=... /dev/shm",
+            "mount -o remount,size=... /dev/shm (containers: --shm-size, or an emptyDir in memory)",
         )
     else:
         yield _ok("tmpfs", f"/dev/shm has {shm.free >> 20} MiB free")
