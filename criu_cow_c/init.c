@@ -142,6 +142,9 @@ static _Noreturn void become_command(const struct options *o, int report)
 		if (o->stdio[fd] >= 0 && dup2(o->stdio[fd], fd) < 0 && (what = "stdio"))
 			goto failed;
 	if (o->restore) {
+		/* An agent's worker ignores it. criu ends its helper for cgroups with it, and would wait for ever
+		 * (criu/cgroup.c, stop_cgroupd). */
+		signal(SIGTERM, SIG_DFL);
 		if (offer_stdio() && (what = "stdio"))
 			goto failed;
 	} else {
