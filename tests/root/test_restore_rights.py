@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.lead.site import Quiet
 from cw_snapshot.coordinator.lead.this_machine import ThisMachine
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot import launch as launching
 from cw_snapshot.snapshot import restore as node_restore
 from cw_snapshot.storage.repository import Repository
 from tests.engine import COUNTER, Engine, eventually
@@ -113,13 +114,13 @@ def test_roots_own_link_is_followed_and_a_tail_is_private(engine: Engine, home: 
 
 def test_a_link_made_at_the_last_moment(engine: Engine, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     taken(engine, home, "log = open('work/log', 'a')")
-    launch = node_restore.start_restorer
+    launch = launching.start_restorer
 
     def swapped_first(*words, **named):
         as_user(home, f"ln -sf {home.parent}/vault/log work/log")
         return launch(*words, **named)
 
-    monkeypatch.setattr(node_restore, "start_restorer", swapped_first)
+    monkeypatch.setattr(launching, "start_restorer", swapped_first)
     repository, before = Repository.open(engine.repository), engine.log("job")
     request = RestoreRequest(repository.find("latest:job"))
     with pytest.raises(CwError) as caught:
