@@ -74,7 +74,7 @@ def test_a_script_from_a_config_map_on_a_read_only_root(
 
 
 def test_a_sandbox_s_tmpfs(engine: Engine, bubblewrap: Bubblewrap) -> None:
-    save(engine, start(bubblewrap, [*JOB, "watch", "/tmp", "/dev/shm"]))
+    save(engine, start(bubblewrap, [*JOB, "deleted,socket,watch", "/tmp", "/dev/shm"]))
     engine.ok(*into(new := start(bubblewrap, WAITS)))
     counts(new)
 
