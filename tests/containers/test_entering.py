@@ -14,7 +14,9 @@ import pytest
 from cw_snapshot.snapshot.containers import root_of
 from cw_snapshot.snapshot.kernel import nft, procfs, tree
 from cw_snapshot.snapshot.kernel.rights import of_process
+from cw_snapshot.snapshot.landing import ContainerLanding, PlaceholderUnusableError
 from cw_snapshot.snapshot.network.spaces import network_of
+from cw_snapshot.snapshot.placeholder import Placeholder
 from cw_snapshot.snapshot.runtimes import finding
 from tests import fake_gpu
 from tests.build import compile_c
@@ -177,6 +179,10 @@ def test_a_killed_take_leaves_the_container_running(engine: Engine, podman: Podm
         eventually("no shadow lives", lambda: [m.pid for m in tree.find(box.pid).living] == pids)
         counts(box)
         assert tables(box) == before and not sockets_in_repair(pids), phase
+    # Only the repair can unlock the connections now, in the container's network.
+    assert die(engine, "criu", "after:skeleton", *words).returncode == 10
+    counts(box)
+    assert tables(box) == before and not sockets_in_repair(pids)
 
 
 def test_a_killed_restore_leaves_only_the_placeholder(engine: Engine, podman: Podman) -> None:
@@ -186,7 +192,7 @@ def test_a_killed_restore_leaves_only_the_placeholder(engine: Engine, podman: Po
     engine.assert_clean()
     assert len(tree.find(box.pid).living) == 1 and not box.logs()
     assert not [name for _, name in tables(box) if name.startswith("CRIU")]
-    engine.ok(*into(box))
+    engine.ok(*into(box := start(podman, WAITS)))
     counts(box)
 
 
@@ -200,6 +206,12 @@ def test_containers_that_do_not_fit_are_refused(engine: Engine, podman: Podman) 
     refused(engine, ["restore", "latest:job"], "--into")
     other = podman.run(WAITS, image=OTHER_IMAGE, options=["--cap-drop=chown"])
     refused(engine, [*into(other), "--trust"], "another image", "at /jobs", "lacks the capabilities 0x1 ")
+    with pytest.raises(PlaceholderUnusableError, match="SOCK_SEQPACKET"):
+        ContainerLanding(
+            Placeholder(other.pid, procfs.read_stat(other.pid).starttime, tether=1), {}
+        ).findings()
+    with pytest.raises(PlaceholderUnusableError, match="it has ended"):
+        ContainerLanding(Placeholder(other.pid, starttime=1), {})
     demoted = start(podman, [*as_user(1000), *WAITS])
     eventually("it waits", lambda: procfs.read_stat(demoted.pid).comm == "sleep")
     refused(engine, [*into(demoted), "--trust"], "the job has uid 0, the container 1000")
