@@ -31,11 +31,20 @@ from cw_snapshot.coordinator.standby.caller import Caller, send
 from cw_snapshot.coordinator.standby.gathering import ContainersIncompleteError, gather
 from cw_snapshot.coordinator.standby.request import MESSAGE
 from cw_snapshot.coordinator.state import exclusive
-from cw_snapshot.errors import CwError, UsageError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.launch import Launched, host_pid
 from cw_snapshot.storage.commit import SnapshotRef
+
+
+class ContainerSpentError(CwError):
+    """Every snapshot of job {job} is damaged, and trying them may have changed this container's files.
+
+    Fix: start a new container. It runs the job from the beginning.
+    """
+
+    exit_code = ExitCode.ABORTED
 
 
 def begin(caller: Caller) -> None:
@@ -129,6 +138,8 @@ def _resume_or_start(caller: Caller, everybody: Sequence[Standby], silent: Seque
     done = resume(repository, job, bring_back, caller.tell)
     if done.snapshot:
         send(caller.connection, f"restored {job} goes on from {done.snapshot}: {done.why}")
+    elif done.failed:
+        raise ContainerSpentError(job=job)
     elif caller.alone:
         _start(caller, done.why, 0)
     else:

@@ -1,0 +1,54 @@
+"""`python struck.py FAULT agent ...`: an agent that dies, or kills its standby, at a chosen moment.
+
+FAULT is a file with `VICTIM MOMENT`, which is removed when the moment comes. VICTIM is `agent` or `standby`.
+MOMENT is `send:WORD`, before that message to the standby, or `take:PHASE` or `restore:PHASE`, after it.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import sys
+from pathlib import Path
+
+from cw_snapshot.coordinator.node import local_socket
+
+FAULT = Path(sys.argv.pop(1))
+
+
+def be_agent() -> None:
+    from cw_snapshot.cli.main import run
+
+    accept, attendant = local_socket._accept, [sys.executable, __file__, str(FAULT)]
+    local_socket._accept = lambda listener, _, *rest: accept(listener, attendant, *rest)
+    sys.exit(run())
+
+
+def be_attendant(connection: socket.socket) -> None:
+    from cw_snapshot.coordinator.standby import caller
+
+    def strike(now: str) -> None:
+        if now == moment and FAULT.exists():
+            FAULT.unlink()
+            standby = local_socket.credentials(connection)[0]
+            for pid in (os.getppid(), os.getpid()) if victim == "agent" else (standby,):
+                os.kill(pid, signal.SIGKILL)
+
+    local_socket.die_with(os.getppid(), signal.SIGKILL)
+    victim, moment = FAULT.read_text().split() if FAULT.exists() else ("", "")
+    kind, send = moment.partition(":")[0], caller.send
+    caller.send = lambda to, message: (strike(f"send:{message.split()[0]}"), send(to, message))
+    if kind in ("take", "restore"):
+        from cw_snapshot.coordinator.node import restore, take
+
+        work = take.TakeWork if kind == "take" else restore.RestoreWork
+        do = work.do
+        work.do = lambda self, phase: (do(self, phase), strike(f"{kind}:{phase}"))[0]
+    from cw_snapshot.coordinator.standby import attendant
+
+    attendant.main(connection)
+
+
+if __name__ == "__main__":
+    be_agent() if sys.argv[1] == "agent" else be_attendant(socket.socket(fileno=int(sys.argv[1])))

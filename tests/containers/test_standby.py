@@ -1,0 +1,108 @@
+"""cw-standby in unprivileged containers of one node."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+
+import pytest
+
+from tests.containers.image import OTHER_IMAGE
+from tests.containers.standbys import COUNT, Agent, counts, numbers
+from tests.engine import COUNTER
+
+pytestmark = pytest.mark.root
+
+NOTICE = ("--on-signal", "TERM", "--grace", "100s")
+
+
+def test_each_container_goes_on_where_the_last_was_stopped(engine, podman):
+    agent, counted = Agent(engine), []
+    command = ["python3", "-c", f"import os, signal; signal.signal(10, lambda *_: os._exit(42))\n{COUNTER}"]
+    for told in ("starts from the beginning", "goes on from"):
+        box = agent.run(podman, "llama", command, *NOTICE, "--label", "team=a", user=1000)
+        box.await_log(told)
+        assert counts(box)
+        assert box.stop() == 75, box.logs()
+        counted += numbers(box)
+    box = agent.run(podman, "llama", command, *NOTICE, user=1000)
+    box.await_log("goes on from")
+    assert engine.ok("take", "--container", box.name, "--max-pause", "60s", "--json").json["job"] == "llama"
+    record = engine.store.running("llama")
+    assert (record.incarnation, record.owner, record.labels) == (2, "uid:1000", {"team": "a"})
+    agent.kill()  # signals and the status don't pass through it
+    os.kill(box.pid, signal.SIGUSR1)
+    assert box.wait() == 42
+    counted += numbers(box)
+    assert counted == list(range(len(counted)))
+
+
+def test_the_container_ends_as_its_command_does(engine, podman):
+    agent = Agent(engine)
+    for command, status in ((["sh", "-c", "exit 7"], 7), (["no-such"], 127)):
+        assert agent.run(podman, "short", command).wait() == status
+        assert engine.store.find("short").exit_code == status
+    box = agent.run(podman, "long", COUNT, *NOTICE)
+    assert counts(box)
+    assert "podman logs" in engine.ok("logs", "long").out
+    engine.ok("stop", "long")
+    assert (box.wait(), engine.snapshots()) == (143, [])
+
+
+def test_a_job_that_cannot_be_saved_gets_the_signal(engine, podman):
+    box = Agent(engine).run(podman, "llama", COUNT, *NOTICE)
+    assert counts(box)
+    engine.repository.rename(engine.folder / "gone")
+    assert box.stop() == 143
+    assert "could not be saved" in box.logs()
+
+
+def test_a_second_container_waits_for_the_first(engine, podman):
+    agent = Agent(engine)
+    first = agent.run(podman, "llama", COUNT, *NOTICE)
+    assert counts(first)
+    assert agent.run(podman, "llama", COUNT, "--wait", "0.1s").wait() == 3
+    second = agent.run(podman, "llama", COUNT)
+    second.await_log("waiting: Job llama is already running")
+    assert first.stop() == 75
+    assert counts(second), second.logs()
+    assert numbers(second)[0] == numbers(first)[-1] + 1
+
+
+def test_only_the_owners_container_gets_the_job(engine, podman):
+    agent = Agent(engine)
+    box = agent.run(podman, "llama", COUNT, *NOTICE, user=1000)
+    assert counts(box)
+    assert box.stop() == 75
+    (engine.state / "jobs").rename(engine.state / "forgotten")  # as on another node
+    assert agent.run(podman, "llama", COUNT, user=1001).wait() == 9
+
+    ask = "/cws/cw-standby --job-id llama -- true 2>&1; echo status $?"
+    roots = podman.run(["sleep", "infinity"], volumes=[f"{agent.folder}:/cws:ro"])
+    assert "status 9" in roots.exec("setpriv", "--reuid=1000", "sh", "-c", ask)
+    assert engine.run("restore", "latest:llama", "--into", roots.name).code == 9
+    sibling = agent.run(podman, "other", COUNT, user=1000)
+    assert counts(sibling)
+    assert "belongs to job other" in sibling.exec("sh", "-c", ask)
+    assert (engine.state / "audit.jsonl").read_text().count('"denied"') >= 3
+
+    changed = agent.run(podman, "llama", COUNT, user=1000, image=OTHER_IMAGE)
+    assert (changed.wait(), numbers(changed)) == (3, [])
+    bare = subprocess.run([agent.folder / "cw-standby", "--job-id", "llama", "true"], capture_output=True)
+    assert (bare.returncode, b"not in a container" in bare.stderr) == (2, True)
+    for words in (("restore", "latest:llama"), ("repo", "export", "latest:llama", "out")):
+        refused = engine.run(*words)
+        assert (refused.code, "--into" in refused.err) == (3, True), refused.err
+    assert engine.running() == ["other"]
+
+
+def test_only_a_clean_container_starts_over(engine, podman):
+    agent = Agent(engine)
+    box = agent.run(podman, "llama", COUNT, *NOTICE)
+    assert counts(box)
+    assert box.stop() == 75
+    for pack in engine.repository.glob("packs/*/*"):
+        pack.write_bytes(bytes(pack.stat().st_size))
+    assert agent.run(podman, "llama", COUNT).wait() == 4
+    agent.run(podman, "llama", COUNT).await_log("starts from the beginning")

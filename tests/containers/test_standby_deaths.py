@@ -1,0 +1,87 @@
+"""kill -9 of agent or standby at every step: the job runs once or not at all, and the status says which."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.coordinator.protocol.barrier import RESTORE, TAKE
+from tests.containers.standbys import COUNT, Agent, counts, numbers
+from tests.engine import eventually
+
+pytestmark = pytest.mark.root
+
+STARTS = ["send:fork", "send:go"]
+RESTORES = [*(f"restore:{phase}" for phase in RESTORE), "send:restored"]
+TAKES = [f"take:{phase}" for phase in TAKE]
+DECISIVE = ["send:go", "restore:go", "restore:complete", "take:shadow"]
+
+
+class Trial:
+    def __init__(self, engine, podman, victim):
+        self.engine, self.podman, self.victim, self.fault = engine, podman, victim, engine.folder / "fault"
+        self.agent = Agent(
+            engine, program=[sys.executable, Path(__file__).with_name("struck.py"), self.fault]
+        )
+        self.command = [*COUNT, secrets.token_hex()]
+
+    def run(self):
+        return self.agent.run(self.podman, "llama", self.command, "--on-signal", "USR1")
+
+    def copies(self) -> int:
+        found = 0
+        for path in Path("/proc").glob("[0-9]*/cmdline"):
+            with suppress(OSError):
+                found += path.read_text(errors="replace").split("\0")[:-1] == self.command
+        return found
+
+    def strike(self, moment):
+        if moment in TAKES:
+            box = self.run()
+            box.await_log("goes on from")
+        self.fault.write_text(f"{self.victim} {moment}")
+        if moment in TAKES:
+            os.kill(box.pid, signal.SIGUSR1)
+        else:
+            box = self.run()
+        eventually(moment, lambda: not self.fault.exists())
+        if self.victim == "agent":
+            self.agent.process.wait()
+            self.agent.start()
+        # Without an answer it asks again; what was half made is removed.
+        cut_off = moment in ("send:go", "restore:skeleton", "restore:pages", "restore:go")
+        if self.victim == "standby" or cut_off:
+            assert box.wait() == (137 if self.victim == "standby" else 4), f"{moment}: {box.logs()}"
+        else:
+            assert counts(box), f"{moment}: {box.logs()}"
+            eventually(f"{moment}: one copy", lambda: self.copies() == 1)
+            assert (numbers(box)[0] == 0) == (moment in STARTS)
+        box.remove()
+        eventually(f"{moment}: no copy", lambda: not self.copies())
+        self.engine.assert_clean()
+
+
+@pytest.mark.parametrize("victim", ["agent", "standby"])
+@pytest.mark.parametrize(
+    "moments",
+    [
+        pytest.param(DECISIVE, id="some"),
+        pytest.param(STARTS + RESTORES + TAKES, id="all", marks=pytest.mark.slow),
+    ],
+)
+def test_once_or_not_at_all(engine, podman, victim, moments):
+    trial = Trial(engine, podman, victim)
+    for moment in moments:
+        if moment not in STARTS and not engine.snapshots():
+            box = trial.run()
+            assert counts(box), box.logs()
+            os.kill(box.pid, signal.SIGUSR1)
+            assert box.wait() == 75, box.logs()
+        trial.strike(moment)
+    trial.run().await_log("it is the newest")  # no death made a snapshot look bad

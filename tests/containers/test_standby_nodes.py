@@ -1,0 +1,142 @@
+"""One job in containers on several lab nodes, each with a network of its own."""
+
+from __future__ import annotations
+
+import os
+import signal
+from itertools import count
+
+import pytest
+
+from cw_snapshot.lab import agents, namespaces
+from tests.containers.image import JOBS
+from tests.containers.standbys import Agent, counts
+from tests.engine import COMMAND, alive, eventually
+from tests.lab.cluster import EXCHANGE, Cluster
+from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
+
+pytestmark = [pytest.mark.root, pytest.mark.lab]
+
+NOTICE = ("--on-signal", "TERM", "--grace", "100s")
+
+
+class Pods(Cluster):
+    def __init__(self, engine, lab, podman):
+        super().__init__(engine, lab, EXCHANGE)
+        self.podman, self.numbers = podman, count(101)
+        self.out.mkdir()
+        self.slow = self.slow.rename(self.out / "slow")
+        self.agents = {node.name: self._serve(node) for node in lab.plan.members}
+
+    def _serve(self, node) -> Agent:
+        """Restart a node's agent with a folder for standbys, the repository and the cluster."""
+        pid = agents.running(self.lab.folder, node)
+        with open(f"/proc/{pid}/cmdline") as file:  # noqa: PTH123
+            options = file.read().partition("\0agent\0")[2].split("\0")[:-1]
+        os.kill(pid, signal.SIGKILL)
+        listeners = [*namespaces.entering(node.namespace), "ss", "-Htuln"]
+        eventually("it is gone", lambda: not alive(pid) and not namespaces.run(listeners))
+        return Agent(
+            self.engine, *options, name=node.name, program=[*namespaces.entering(node.namespace), COMMAND]
+        )
+
+    def network(self) -> tuple[str, str]:
+        """A new namespace on the lab's first bridge, and its address."""
+        plan, number = self.lab.plan, next(self.numbers)
+        name, port = plan.switch.replace(".switch", f".n{number}"), f"pod{number}"
+        address = str(plan.members[0].nics[0].ipv4.network[number])
+        namespaces.ip("netns", "add", name)
+        cable = [
+            f"link add {port} type veth peer name eth0 netns {name}",
+            f"link set {port} master br-eth0 up",
+        ]
+        namespaces.batch(cable, namespace=plan.switch)
+        inside = ["link set lo up", f"address add {address}/24 dev eth0", "link set eth0 up"]
+        namespaces.batch(inside, namespace=name)
+        return f"/run/netns/{name}", address
+
+    def start(self, *nodes: str) -> list:
+        networks, boxes = [self.network() for _ in nodes], []
+        command = [
+            "python3",
+            "/jobs/exchange.py",
+            *EXCHANGE[1:],
+            "--out",
+            "/out",
+            "--slow-while",
+            "/out/slow",
+        ]
+        for rank, node in enumerate(nodes):
+            env = {
+                "RANK": rank,
+                "NODE_RANK": rank,
+                "WORLD_SIZE": 2,
+                "MASTER_ADDR": networks[0][1],
+                "MASTER_PORT": 2000,
+            }
+            how = {"volumes": [JOBS, f"{self.out}:/out"], "network": networks[rank][0], "env": env}
+            boxes.append(
+                self.agents[node].run(self.podman, "train", command, "--nnodes", "2", *NOTICE, **how)
+            )
+        return boxes
+
+
+@pytest.fixture
+def pods(engine, make_lab, podman):  # noqa: F811
+    return Pods(engine, make_lab(nodes=2, nics=1), podman)
+
+
+def test_two_containers_as_one_job(pods, undisturbed):  # noqa: F811
+    boxes = pods.start("n1", "n2")
+    boxes[0].await_log("starts from the beginning")
+    pods.wait_steps(3)
+    on_n1 = ("--state-dir", pods.lab.folder / "nodes/n1")
+    assert pods.take(*on_n1, "--max-pause", "60s")["nodes"] == ["n1", "n2"]
+    pods.wait_steps(2)
+    for box in boxes:
+        box.remove()
+
+    # One container gets notice; then both do, on one node.
+    for nodes, evicted in ((("n2", "n1"), [1]), (("n1", "n1"), [0, 1])):
+        boxes = pods.start(*nodes)
+        for box in boxes:
+            box.await_log("goes on from")
+        pods.wait_steps(2)
+        for rank in evicted:
+            os.kill(boxes[rank].pid, signal.SIGTERM)
+        assert [box.wait() for box in boxes] == [75, 75], [box.logs() for box in boxes]
+
+    boxes = pods.start("n1", "n2")
+    boxes[0].await_log("goes on from")
+    assert pods.finish() == undisturbed
+    assert [box.wait() for box in boxes] == [0, 0]
+    assert len(pods.engine.snapshots()) == 3
+
+
+DIALS_ITSELF = """import itertools, socket, sys, time
+server = socket.create_server((sys.argv[1], 2000))
+for n in itertools.count():
+    if open("/out/slow").read():
+        with socket.create_connection((sys.argv[1], 2000)), server.accept()[0]: print("dialled")
+        break
+    print(n, flush=True); time.sleep(0.05)"""
+
+
+def test_one_container_changes_node_and_address(pods):
+    def start(node):
+        network, address = pods.network()
+        how = {"network": network, "volumes": [f"{pods.out}:/out"]}
+        return pods.agents[node].run(
+            pods.podman, "one", ["python3", "-c", DIALS_ITSELF, address], *NOTICE, **how
+        )
+
+    old = start("n1")
+    assert counts(old), old.logs()
+    for node in ("n2", "n1"):
+        new = start(node)
+        new.await_log("waiting: Job one is already running")
+        assert old.stop() == 75, old.logs()
+        new.await_log("goes on from")
+        old = new
+    pods.slow.write_text("dial the first address")
+    old.await_log("dialled")
