@@ -50,7 +50,7 @@ class NotResumedError(CwError):
     """Job {job} has snapshots, but none can be restored here; it was not started from scratch.
 
     Fix: resolve what blocks the newest snapshot; docs/files.md has the choices for changed files. To start
-    from the beginning anyway: `cw-snapshot run`.
+    from the beginning anyway: `cw-snapshot run`, or another --job-id.
     """
 
     exit_code = ExitCode.REFUSED

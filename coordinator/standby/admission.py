@@ -7,6 +7,7 @@ from contextlib import suppress
 from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
 from cw_snapshot.coordinator.standby.caller import Caller
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.preflight.container_findings import obstacles
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 from cw_snapshot.storage.repository import Repository
 
@@ -38,10 +39,19 @@ class AgentAloneError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+class ContainerUnprotectableError(CwError):
+    """A job in this container could never be saved, so it was not started.
+
+    Fix: see each finding, or run the command without cw-standby.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
 def admit(caller: Caller) -> None:
     """Check a standby against what its node knows.
 
-    :raises ContainerHasJobError, JobIdTakenError, AgentAloneError: it is not served.
+    :raises ContainerHasJobError, JobIdTakenError, AgentAloneError, ContainerUnprotectableError: not served.
     """
     job, owner = caller.job, caller.container.owner
     if (bound := caller.standbys.bind(caller.container.init, job)) != job:
@@ -52,6 +62,8 @@ def admit(caller: Caller) -> None:
         raise JobIdTakenError(job=job, owner=owner)
     if not caller.alone and not (caller.node and caller.settings.cluster):
         raise AgentAloneError(trees=caller.request.trees)
+    if found := obstacles(caller.peer.pid):
+        raise ContainerUnprotectableError(evidence=list(map(str, found)))
 
 
 def admit_to_snapshots(caller: Caller, repository: Repository) -> None:

@@ -106,3 +106,8 @@ def test_only_a_clean_container_starts_over(engine, podman):
         pack.write_bytes(bytes(pack.stat().st_size))
     assert agent.run(podman, "llama", COUNT).wait() == 4
     agent.run(podman, "llama", COUNT).await_log("starts from the beginning")
+
+
+def test_a_job_that_could_never_be_saved_does_not_start(engine, bubblewrap):
+    box = Agent(engine).run(bubblewrap, "llama", COUNT, options=["--uid", "0"])
+    assert (box.wait(), "remaps uid 1000 to root" in box.logs()) == (3, True)
