@@ -12,14 +12,17 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from statistics import median
 
 from benchmarks import node_pause
 from benchmarks.gaps import SETTLE_SECONDS, longest_gap_ms, slope
 from benchmarks.peer import dump, fresh_folder
-from benchmarks.report import Report, Row, against, arguments, at_most
+from benchmarks.report import Report, Row, against, at_most, options_of
 from tests.build import compile_c
+from tests.containers.image import with_torch
+from tests.containers.runtimes import Podman
 from tests.engine import Engine, eventually, losses
 
 PEER = "criu dump --leave-running to tmpfs"
@@ -31,6 +34,7 @@ QUICK_THREADS, QUICK_PROCESSES = (512,), (8,)
 SHAPE_MIB = 16
 """Memory of each process where their number, or that of threads, is what is measured."""
 SHAPE_GOAL = {"threads_512": 1.2, "processes_64": 2.0}
+CONTAINER_GOAL = 1.2
 
 
 def worst_stall(log: Path, begin: float) -> float:
@@ -141,13 +145,64 @@ def training(rounds: int) -> tuple[list[float], list[float]]:
     return mine, peers
 
 
+def fresh_job(program: Path | None, *, contained: bool) -> float:
+    """The median stall in ms of three takes of a writer of 1 GiB, or without `program` of the DDP job.
+
+    Each round starts its own job, since one that ran beside would compete for the processors.
+    """
+    with engine() as e, Podman() as podman, tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
+        out, log = Path(folder), Path(folder, "log")
+        python, volumes = with_torch() if contained else ([sys.executable], [])
+        file = program or Path("examples/train_ddp.py").absolute()
+        torchrun = [*python, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-port=29517"]
+        ddp = [*torchrun, file, "--out", out, "--steps", "1000000", "--times"]
+        command = [
+            "sh",
+            "-c",
+            'exec "$@" >>"$0"',
+            log,
+            *([file, "1024", "small", "0", "0"] if program else ddp),
+        ]
+        log.touch()
+        which = []
+        if contained:
+            volumes += [f"{out}:{out}", f"{file}:{file}:ro"]
+            which = ["--container", podman.run(["tini", "--", *command], volumes=volumes).name]
+        else:
+            e.job("job", command)
+        eventually("it works", lambda: "ready" in log.read_text() or len(losses(out).get(0, [])) > 50)
+
+        def stall() -> float:
+            begin = time.monotonic() if program else time.time()
+            e.take("job", *which)
+            time.sleep(SETTLE_SECONDS)
+            if program:
+                return worst_stall(log, begin)
+            return longest_gap_ms([float(line.split()[3]) for line in losses(out)[0][:-1]], begin)
+
+        return median(stall() for _ in range(3))
+
+
+def add_container_rows(report: Report, program: Path, rounds: int) -> None:
+    """A job in a default podman container, taken from the node, against the same job without one."""
+    for name, job in (("container_1GiB", program), ("container_ddp", None)):
+        inside, bare = rounds_of(rounds, *(partial(fresh_job, job, contained=c) for c in (True, False)))
+        report.add(against(name, inside, bare, unit="ms", peer="without a container", most=CONTAINER_GOAL))
+
+
 def main() -> int:
-    options = arguments(__doc__ or "")
+    parser = options_of(__doc__ or "")
+    parser.add_argument("--containers", action="store_true", help="only the rows about containers")
+    options = parser.parse_args()
     report = Report("pause")
     rounds = 2 if options.quick else 7
     sizes = SIZES_GIB[:2] if options.quick else SIZES_GIB
     with tempfile.TemporaryDirectory() as folder:
         program = compile_c([Path("benchmarks/jobs/writer.c")], Path(folder) / "writer", "-O2", "-lpthread")
+        if options.containers or not options.quick:
+            add_container_rows(report, program, rounds)
+        if options.containers:
+            return report.finish(options.json)
         for pages, suffix in (("small", ""), ("huge", "_thp")):
             medians: dict[float, float] = {}
             for gib in sizes:
