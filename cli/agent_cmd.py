@@ -51,7 +51,8 @@ def agent_command(
         signal.signal(number, lambda *_: ended.set())
     server = None
     if node and listen and authority and certificate and key:
-        from cw_snapshot.coordinator.node.agent import Agent, serve
+        from cw_snapshot.coordinator.node.agent import Agent
+        from cw_snapshot.coordinator.node.server import serve
         from cw_snapshot.coordinator.protocol.tls import Identity
 
         identity = Identity(authority, certificate, key)

@@ -72,6 +72,15 @@ class NodeUnreachableError(CwError):
     exit_code = ExitCode.ABORTED
 
 
+class AgentTooOldError(CwError):
+    """The agent of node {node} is too old for this.
+
+    Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
 @dataclass(frozen=True, slots=True)
 class Cluster:
     """The agents' addresses and our TLS identity."""
@@ -180,6 +189,11 @@ class AgentClient:
     def notice(self, job: str) -> None:
         self._call("Notice", wire.JobQuery(job=job, tree=0), CALL)
 
+    def ask(self, topic: str, question: Mapping[str, Any], limit: timedelta = CALL) -> dict[str, Any]:
+        """See :mod:`cw_snapshot.coordinator.node.topics`."""
+        reply = self._call("Ask", wire.Question(topic=topic, json=json.dumps(question)), limit)
+        return dict(json.loads(reply.json))
+
     def _call(self, name: str, request: Any, limit: timedelta) -> Any:
         """:raises NodeUnreachableError: there is no answer.
         :raises RemoteError: the call failed on the node."""
@@ -201,7 +215,7 @@ class AgentClient:
         if call.code() is grpc.StatusCode.FAILED_PRECONDITION:
             return remote_errors.from_text(details, self.node)
         if call.code() is grpc.StatusCode.UNIMPLEMENTED:
-            details += " (the agent is too old for this call)"
+            return AgentTooOldError(node=self.node)
         return NodeUnreachableError(node=self.node, address=self.address, why=_why(details))
 
 

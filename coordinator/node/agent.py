@@ -8,13 +8,11 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import asdict
 from datetime import timedelta
-from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -22,8 +20,7 @@ from typing import Any
 import grpc
 
 from cw_snapshot.coordinator import acting
-from cw_snapshot.coordinator.node import links
-from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
+from cw_snapshot.coordinator.node import links, topics
 from cw_snapshot.coordinator.node.logs import read_log
 from cw_snapshot.coordinator.node.move_watch import MoveWatch
 from cw_snapshot.coordinator.node.spawning import Workers
@@ -31,7 +28,7 @@ from cw_snapshot.coordinator.node.start import Place, StartRequest, start_tree
 from cw_snapshot.coordinator.node.wire_checks import check_begin, check_folder
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.epochs import Epochs
-from cw_snapshot.coordinator.protocol.tls import COORDINATOR, Identity
+from cw_snapshot.coordinator.protocol.tls import COORDINATOR
 from cw_snapshot.coordinator.protocol.verdicts import Verdict
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
@@ -48,17 +45,14 @@ from cw_snapshot.coordinator.records.own_jobs import trees_for
 from cw_snapshot.coordinator.records.standbys import Standbys, pid_of
 from cw_snapshot.coordinator.records.stopping import stop
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import NotPermittedError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network import old_addresses, spaces
 
-_THREADS = 32
-"""Maximum concurrent calls. An operation occupies one until it ends."""
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
 _S3 = ("cw_snapshot.storage.s3_open",)
-_WARM_AFTER = timedelta(seconds=5)
-"""Not at once: a lab starts many agents together, and may never use some."""
-_caller: ContextVar[dict[str, Any]] = ContextVar("caller")
+CALLER: ContextVar[dict[str, Any]] = ContextVar("caller")
 """Who has made the call that this thread answers."""
 _USERS_GRACE, _USERS_TAIL = timedelta(minutes=1), 64 << 20
 """An ordinary user's `stop` or `logs --tail` must not occupy a thread for long."""
@@ -77,15 +71,6 @@ class NotCoordinatorError(CwError):
     """
 
     exit_code = ExitCode.NOT_PERMITTED
-
-
-class PortTakenError(CwError):
-    """The agent can't listen on {address}.
-
-    Fix: check for another agent with `ss -tlnp`, or use another address.
-    """
-
-    exit_code = ExitCode.REFUSED
 
 
 class OldEpochError(CwError):
@@ -195,7 +180,7 @@ class Agent:
         other = request.incarnation and found.incarnation != request.incarnation
         if found.state == wire.JobFacts.UNKNOWN or other:
             return found
-        with audit.action(self._settings, "stop", job=request.job, nodes=[self._node], who=_caller.get({})):
+        with audit.action(self._settings, "stop", job=request.job, nodes=[self._node], who=CALLER.get({})):
             facts = _facts(stop(store, request.job, grace))
         self.forget_old_addresses()
         return facts
@@ -213,6 +198,12 @@ class Agent:
         if standby and (pid := pid_of(standby)):
             os.kill(pid, signal.SIGPWR)  # standby_c/standby.c
         return wire.Nothing()
+
+    def ask(self, request: wire.Question) -> wire.Reply:
+        if _user() is not None:
+            raise NotPermittedError()
+        answer = topics.answer(request.topic, self._node, self._settings, json.loads(request.json))
+        return wire.Reply(json=json.dumps(answer))
 
     def forget_old_addresses(self) -> None:
         """Delete the tables of restored jobs that have ended here: they redirect the whole node's traffic."""
@@ -313,7 +304,7 @@ class Agent:
 
 
 def _user() -> int | None:
-    return acting.ordinary_user(_caller.get({}))
+    return acting.ordinary_user(CALLER.get({}))
 
 
 def _how(status: int) -> str:
@@ -357,40 +348,3 @@ def _tell(context: grpc.ServicerContext, error: BaseException) -> None:
     """End a call with an error of ours; the text is what :mod:`remote_errors` reads."""
     context.set_code(grpc.StatusCode.FAILED_PRECONDITION)
     context.set_details(remote_errors.to_text(error))
-
-
-def _guarded(agent: Agent, method: Callable[[Any], Any]) -> Callable[[Any, grpc.ServicerContext], Any]:
-    def answer(request: Any, context: grpc.ServicerContext) -> Any:
-        try:
-            _caller.set(agent.admit(method.__name__, context))
-            return method(request)
-        except Exception as error:
-            context.abort(grpc.StatusCode.FAILED_PRECONDITION, remote_errors.to_text(error))
-
-    return answer
-
-
-def serve(agent: Agent, address: str, identity: Identity, ready: Callable[[], None]) -> grpc.Server:
-    """Repair what a dead agent left behind, then start serving.
-
-    :param address: HOST:PORT.
-    :raises PortTakenError: it can't listen there.
-    """
-    recover_dead_operations()
-    server = grpc.server(
-        ThreadPoolExecutor(_THREADS, "call"),
-        handlers=[
-            service.handler(agent, partial(_guarded, agent), name)
-            for name in (service.SERVICE, service.FOR_USERS)
-        ],
-        options=[*service.KEEPALIVE, ("grpc.so_reuseport", 0)],
-    )
-    try:
-        server.add_secure_port(address, identity.server())
-    except RuntimeError as error:
-        raise PortTakenError(address=address) from error
-    agent.moves.start(address)
-    server.start()
-    agent.workers.warm(_WARM_AFTER)
-    ready()
-    return server

@@ -189,6 +189,20 @@ class Nothing(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class Question(_message.Message):
+    __slots__ = ("topic", "json")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    JSON_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    json: str
+    def __init__(self, topic: _Optional[str] = ..., json: _Optional[str] = ...) -> None: ...
+
+class Reply(_message.Message):
+    __slots__ = ("json",)
+    JSON_FIELD_NUMBER: _ClassVar[int]
+    json: str
+    def __init__(self, json: _Optional[str] = ...) -> None: ...
+
 class ToNode(_message.Message):
     __slots__ = ("begin", "command", "claims", "finish", "reply")
     BEGIN_FIELD_NUMBER: _ClassVar[int]

@@ -1,0 +1,68 @@
+"""The gRPC server around an agent."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import grpc
+
+from cw_snapshot.coordinator.node.agent import CALLER, Agent
+from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
+from cw_snapshot.coordinator.protocol.tls import Identity
+from cw_snapshot.coordinator.protocol.wire import remote_errors, service
+from cw_snapshot.errors import CwError, ExitCode
+
+_THREADS = 32
+"""Maximum concurrent calls. An operation occupies one until it ends."""
+_WARM_AFTER = timedelta(seconds=5)
+"""Not at once: a lab starts many agents together, and may never use some."""
+
+
+class PortTakenError(CwError):
+    """The agent can't listen on {address}.
+
+    Fix: check for another agent with `ss -tlnp`, or use another address.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+def _guarded(agent: Agent, method: Callable[[Any], Any]) -> Callable[[Any, grpc.ServicerContext], Any]:
+    def answer(request: Any, context: grpc.ServicerContext) -> Any:
+        try:
+            CALLER.set(agent.admit(method.__name__, context))
+            return method(request)
+        except Exception as error:
+            context.abort(grpc.StatusCode.FAILED_PRECONDITION, remote_errors.to_text(error))
+
+    return answer
+
+
+def serve(agent: Agent, address: str, identity: Identity, ready: Callable[[], None]) -> grpc.Server:
+    """Repair what a dead agent left behind, then start serving.
+
+    :param address: HOST:PORT.
+    :raises PortTakenError: it can't listen there.
+    """
+    recover_dead_operations()
+    server = grpc.server(
+        ThreadPoolExecutor(_THREADS, "call"),
+        handlers=[
+            service.handler(agent, partial(_guarded, agent), name)
+            for name in (service.SERVICE, service.FOR_USERS)
+        ],
+        options=[*service.KEEPALIVE, ("grpc.so_reuseport", 0)],
+    )
+    try:
+        server.add_secure_port(address, identity.server())
+    except RuntimeError as error:
+        raise PortTakenError(address=address) from error
+    agent.moves.start(address)
+    server.start()
+    agent.workers.warm(_WARM_AFTER)
+    ready()
+    return server

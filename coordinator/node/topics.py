@@ -1,0 +1,31 @@
+"""What an agent can be asked with `Ask`. A topic's code is loaded at its first question."""
+
+from __future__ import annotations
+
+from importlib import import_module
+
+from cw_snapshot.coordinator.protocol.links import Facts
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError, ExitCode
+
+_TOPICS: dict[str, str] = {
+    "trees": "census:trees",
+}
+"""MODULE:FUNCTION in this package. It takes the node's name, its settings and the question, runs in one of
+the agent's threads, and documents its fields."""
+
+
+class UnknownTopicError(CwError):
+    """The agent knows no questions about {topic!r}.
+
+    Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+def answer(topic: str, node: str, settings: Settings, question: Facts) -> Facts:
+    if topic not in _TOPICS:
+        raise UnknownTopicError(topic=topic)
+    module, function = _TOPICS[topic].split(":")
+    return dict(getattr(import_module(f"{__package__}.{module}"), function)(node, settings, question))
