@@ -99,6 +99,9 @@ def of_restore(job: str, done: Conducted, left: Mapping[str, str]) -> CwError:
     if left:
         evidence += [f"{node}: {why}" for node, why in left.items()]
         return RestoreUnsureError(job=job, nodes=", ".join(left), cause=cause, evidence=evidence)
+    for error in done.errors.values():
+        if error.code == "container-too-small":
+            return error
     fix = worst.fix if worst is not None and worst.fix else "restore again."
     return RestoreAbortedError(cause=cause, fix=fix, evidence=evidence)
 

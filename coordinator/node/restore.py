@@ -36,6 +36,7 @@ from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.memory.family_staging import is_worth_staging
+from cw_snapshot.snapshot.memory.watch import killed_since
 from cw_snapshot.snapshot.network import old_addresses
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.network.nccl_control import NcclFailedError, NcclRanks, described
@@ -68,6 +69,15 @@ class NcclNotRestoredError(CwError):
     exit_code = ExitCode.ABORTED
 
 
+class ContainerTooSmallError(CwError):
+    """The container ran out of memory during the restore. The job does not run; its snapshot is intact.
+
+    Fix: start a container with a higher memory limit.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
 class RestoreWork(Work):
     """Until COMPLETE, the tree dies with this process."""
 
@@ -87,6 +97,7 @@ class RestoreWork(Work):
         self._translated = False
         self._before: JobRecord | None = None
         """The record of the incarnation that was here before, once it has been replaced."""
+        self._memory_before = self._container_memory()
         self.pause_limit = place.settings.max_pause.total_seconds()
 
     def do(self, phase: Phase) -> Facts:
@@ -100,7 +111,17 @@ class RestoreWork(Work):
             Phase.GO: self._go,
             Phase.COMPLETE: self._complete,
         }
-        return work[phase]()
+        try:
+            return work[phase]()
+        except (CwError, OSError) as error:
+            if killed := killed_since(self._memory_before, self._container_memory()):
+                raise ContainerTooSmallError(evidence=killed) from error
+            raise
+
+    def _container_memory(self) -> list[cgroups.MemoryGroup]:
+        """The new container's innermost limit. Kills further out may be other containers'."""
+        places = cgroups.folders([self._order.into.pid], "memory") if self._order.into else []
+        return list(filter(None, map(cgroups.memory_group, places)))[:1]
 
     @property
     def _restoring(self) -> tuple[NodeRestore, TreeReader]:

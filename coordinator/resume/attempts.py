@@ -36,9 +36,9 @@ _KEYS_AND_STATE = {
     "not-encrypted",
     "state-damaged",
 }
-_NOT_BY_US = _NEWER_OR_ELSEWHERE | _KEYS_AND_STATE
-"""The snapshot is not at fault: a newer version of cw-snapshot, a healthy disk, the right key, or a repaired
-node can restore it. An older one would throw away work."""
+_NOT_BY_US = _NEWER_OR_ELSEWHERE | _KEYS_AND_STATE | {"container-too-small"}
+"""The snapshot is not at fault: a newer version of cw-snapshot, a healthy disk, the right key, more memory
+or a repaired node can restore it. An older one would throw away work."""
 _MISSING = "object-missing"
 _REPAIRABLE = "chunk-missing"
 """Perhaps it is only the index that has lost them."""

@@ -111,3 +111,19 @@ def test_only_a_clean_container_starts_over(engine, podman):
 def test_a_job_that_could_never_be_saved_does_not_start(engine, bubblewrap):
     box = Agent(engine).run(bubblewrap, "llama", COUNT, options=["--uid", "0"])
     assert (box.wait(), "remaps uid 1000 to root" in box.logs()) == (3, True)
+
+
+@pytest.mark.slow  # the kernel chooses whom to kill
+def test_too_little_memory_does_not_cost_the_newest_snapshot(engine, podman):
+    agent = Agent(engine)
+    grow = "lambda *_: (kept.append(b'x' * (128 << 20)), os.write(2, b'grown\\n'))"
+    command = ["python3", "-c", f"import os, signal; kept = []; signal.signal(10, {grow})\n{COUNTER}"]
+    box = agent.run(podman, "llama", command, *NOTICE)
+    assert counts(box)
+    engine.ok("take", "llama", "--max-pause", "60s")
+    os.kill(box.pid, signal.SIGUSR1)
+    box.await_log("grown")
+    assert box.stop() == 75
+    small = agent.run(podman, "llama", command, memory=96 << 20, options=["--memory-swap=96m"])
+    assert not counts(small), "the older snapshot fits, but would throw work away"
+    assert (small.wait(), "higher memory limit" in small.logs()) == (3, True), small.logs()
