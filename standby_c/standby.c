@@ -35,6 +35,7 @@ static const int watched[] = { SIGCHLD, SIGTERM, SIGINT,   SIGHUP,  SIGQUIT,
 
 static struct options options;
 static int signals;
+static int early_notice; /* came while the job was being started or restored */
 static sigset_t inherited_mask;
 static struct {
 	pid_t child; /* until it is reaped */
@@ -51,6 +52,11 @@ static _Noreturn void fail(const char *what)
 static int asks_to_end(int number)
 {
 	return number == SIGTERM || number == SIGINT || number == SIGHUP || number == SIGQUIT;
+}
+
+static int is_notice(int number)
+{
+	return number && (number == options.notice || number == PEERS_NOTICE);
 }
 
 static int exit_code(void)
@@ -85,6 +91,10 @@ static char *await(int agent, int milliseconds)
 		if (ready[0].revents)
 			return cw_hear(agent);
 		int number = next_signal();
+		if (is_notice(number) && job.status != NO_STATUS)
+			continue; /* only the agent knows whether a take has just saved the job */
+		if (is_notice(number))
+			early_notice = number;
 		if (asks_to_end(number))
 			exit(job.status == NO_STATUS ? 128 + number : exit_code());
 	}
@@ -235,7 +245,7 @@ static void tend(void)
 			saving = -1;
 		}
 		int number = next_signal();
-		if (number && (number == options.notice || number == PEERS_NOTICE)) {
+		if (is_notice(number)) {
 			withheld = asks_to_end(number) ? number : withheld;
 			if (saving < 0 && (saving = cw_ask(&options, "notice", 0)) < 0)
 				cw_say("the job could not be saved: no agent at %s: %s", options.socket, strerror(errno));
@@ -273,6 +283,8 @@ int main(int argc, char **argv)
 	if (signals < 0 || sigprocmask(SIG_BLOCK, &set, &inherited_mask) || prctl(PR_SET_CHILD_SUBREAPER, 1))
 		fail("signals");
 	begin();
+	if (early_notice)
+		kill(getpid(), early_notice);
 	tend();
 	if (job.status != NO_STATUS)
 		return report_end();
