@@ -282,6 +282,9 @@ int main(int argc, char **argv)
 	sigaddset(&set, SIGPIPE);
 	if (signals < 0 || sigprocmask(SIG_BLOCK, &set, &inherited_mask) || prctl(PR_SET_CHILD_SUBREAPER, 1))
 		fail("signals");
+	if (isatty(STDIN_FILENO) || isatty(STDOUT_FILENO) || isatty(STDERR_FILENO))
+		cw_say("warning: a job that holds this terminal can't be saved.\n"
+		       "Fix: start the container without one (-t, --pty, `tty: true`).");
 	begin();
 	if (early_notice)
 		kill(getpid(), early_notice);

@@ -52,7 +52,8 @@ def findings(facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
                 f"{one.who} -> {min(outside)}",
                 "detach from the job's tmux or screen, or kill the process that holds this terminal"
                 if own
-                else "start it with `cw-snapshot run`, or with `setsid` and its output in files",
+                else "start it with `cw-snapshot run`, or with `setsid` and its output in files; start a "
+                "container without a terminal (-t, `tty: true`)",
             )
     if len(own) > _REACH:
         yield Finding(

@@ -127,3 +127,9 @@ def test_too_little_memory_does_not_cost_the_newest_snapshot(engine, podman):
     small = agent.run(podman, "llama", command, memory=96 << 20, options=["--memory-swap=96m"])
     assert not counts(small), "the older snapshot fits, but would throw work away"
     assert (small.wait(), "higher memory limit" in small.logs()) == (3, True), small.logs()
+
+
+def test_a_terminal_is_named_at_the_start_and_not_only_when_it_is_too_late(engine, podman):
+    box = Agent(engine).run(podman, "llama", ["sh", "-c", "echo running; exec sleep 999"], options=["-t"])
+    assert "terminal can't be saved" in box.await_log("running")
+    assert "container without a terminal" in engine.run("take", "llama").err
