@@ -133,3 +133,10 @@ def test_a_terminal_is_named_at_the_start_and_not_only_when_it_is_too_late(engin
     box = Agent(engine).run(podman, "llama", ["sh", "-c", "echo running; exec sleep 999"], options=["-t"])
     assert "terminal can't be saved" in box.await_log("running")
     assert "container without a terminal" in engine.run("take", "llama").err
+
+
+def test_orphans_are_found_when_the_standby_is_not_pid_1(engine, podman):
+    script = "/cws/cw-standby --job-id llama -- sh -c '(sleep 999 &); echo running; exec sleep 999'; exit"
+    podman.run(["sh", "-c", script], volumes=[f"{Agent(engine).folder}:/cws:ro"]).await_log("running")
+    refused = engine.run("take", "llama", "--stop")
+    assert (refused.code, "has left its tree" in refused.err) == (3, True), refused.err
