@@ -55,6 +55,7 @@ def job_in(container: Container, name: str | None, state_dir: Path) -> tuple[str
 
     :param name: the id that the user gave.
     :raises UsageError: the container holds a job of another id, or part of one that another node leads.
+    :raises NoJobInContainerError, ExecSessionsError: it is not clear which process is the job.
     """
     records = JobRecords(state_dir)
     for store in (records, *tree_stores(state_dir).values()):
@@ -67,7 +68,9 @@ def job_in(container: Container, name: str | None, state_dir: Path) -> tuple[str
                     raise UsageError(what=f"the container is part of job {job}; take that on rank 0's node")
                 return job, 0
     usual = f"{container.namespace}.{container.pod}" if container.pod else container.name
-    return name or usual[:64], finding.job_root(container)
+    root = finding.job_root(container)
+    finding.refuse_exec_sessions(container, root)
+    return name or usual[:64], root
 
 
 def _holds(container: Container, record: JobRecord) -> bool:

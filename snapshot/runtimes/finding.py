@@ -61,6 +61,15 @@ class NoJobInContainerError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+class ExecSessionsError(CwError):
+    """Processes were started in {container} with `exec`. A snapshot of its command would leave them out.
+
+    Fix: let them exit, or name the job's first process: `cw-snapshot take --pid PID JOB`.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
 def of_pid(pid: int) -> Container | None:
     """The container that a process is in; None if it lives where we do, or on the host.
 
@@ -121,6 +130,24 @@ def job_root(container: Container) -> int:
             )
         pid = children[0].pid
     return pid
+
+
+def refuse_exec_sessions(container: Container, root: int) -> None:
+    """The real job may be one of them, while the container's command, `root`, only waits.
+
+    :raises ExecSessionsError: a process has entered the container from outside.
+    """
+    with _reading(container.init):
+        mounts, found = procfs.namespace(container.init, "mnt"), []
+    for pid in sorted({int(name) for name in os.listdir(PROC) if name.isdigit()} - {container.init}):
+        with suppress(*UNREADABLE):
+            if procfs.namespace(pid, "mnt") == mounts:
+                seen = procfs.read_stat(pid)
+                if procfs.namespace(seen.ppid, "mnt") != mounts:
+                    found.append(f"pid {pid}: {seen.comm!r}")
+    if found:
+        own = f"pid {root}: {procfs.read_stat(root).comm!r}, the container's command"
+        raise ExecSessionsError(container=container, evidence=[*found[:_LISTED], own])
 
 
 @contextmanager
