@@ -128,6 +128,10 @@ class ContainerLanding(Landing):
         self._into, self._then = into, then
         with self._step("inspecting it"):
             self._spaces = {kind: Namespace(into.pid, kind) for kind in ("mnt", *_JOINED)}
+            if not Namespace(into.pid, "user").is_ours:
+                # We can't nest a pid namespace in one that a user's namespace owns
+                # (kernel/pid_namespace.c, create_pid_namespace). cw-init still ends with the placeholder.
+                self._spaces["pid"] = Namespace(os.getpid(), "pid")
             self._rights = rights.of_process(into.pid)
             if (container := finding.of_pid(into.pid)) is None:
                 raise PlaceholderUnusableError(pid=into.pid, why="that process is in no container")

@@ -122,8 +122,9 @@ def test_only_a_monitor_with_roots_powers_is_believed(podman, engine, lasting):
     assert not believed("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin")
 
 
-def test_a_restored_job_belongs_to_its_new_sandbox(bubblewrap, engine):
-    first, second = bubblewrap.run(["setsid", *IDLE]), bubblewrap.run(IDLE)
+@pytest.mark.parametrize("options", [[], ["--unshare-pid", "--proc", "/proc"]], ids=["plain", "own-pids"])
+def test_a_restored_job_belongs_to_its_new_sandbox(bubblewrap, engine, options):
+    first, second = bubblewrap.run(["setsid", *IDLE]), bubblewrap.run(IDLE, options=options)
     eventually("it sleeps", lambda: procfs.read_stat(first.pid).comm == "sleep")
     engine.take("job", "--pid", str(first.pid), "--stop")
     engine.restore("latest:job", "--into", str(second.pid))
