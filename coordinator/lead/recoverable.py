@@ -36,6 +36,7 @@ class Sources:
 @contextmanager
 def sources(settings: Settings, cluster: Cluster, job: str, alive: Sequence[str]) -> Iterator[Sources]:
     """The snapshots of the job with this id that the nodes `alive` and the store can provide."""
+    del cluster, alive
     repository = open_repository(settings)
     commits, damaged = repository.read_commits(repository.list_snapshots(job))
     bad = bad_snapshots(repository, job)
