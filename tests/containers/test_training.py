@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 
@@ -67,10 +68,21 @@ def test_a_training_goes_on_in_a_new_container(request, engine, name, user, kind
     data.mkdir()
     os.chown(data, user or 0, user or 0)
     command, volumes = job(kind)
+    options = []
+    if (name, kind) == ("containerd", "torch"):
+        # containerd 1.x allows io_uring, and torchrun then uses it. podman and cw-standby deny it.
+        rule = {"names": ["io_uring_setup"], "action": "SCMP_ACT_ERRNO"}
+        profile = engine.folder / "seccomp.json"
+        profile.write_text(json.dumps({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule]}))
+        options = [f"--seccomp-profile={profile}"]
 
     def start(*words: str, memory: int | None = None) -> Box:
         return runtime.run(
-            ["tini", "--", *words], user=user, volumes=[*volumes, f"{data}:/data"], memory=memory
+            ["tini", "--", *words],
+            user=user,
+            volumes=[*volumes, f"{data}:/data"],
+            memory=memory,
+            options=options,
         )
 
     def finish(box: Box) -> dict[int, list[str]]:
