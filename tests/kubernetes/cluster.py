@@ -84,6 +84,13 @@ class Kubernetes:
     def pods(self, namespace: str) -> list[Any]:
         return list(json.loads(self.kubectl("get", "pods", "-n", namespace, "-o", "json"))["items"])
 
+    def pids(self, pod: Any, container: str) -> list[int]:
+        """A container's processes, by this machine's numbers."""
+        status = next(one for one in pod["status"]["containerStatuses"] if one["name"] == container)
+        top = Path((self.folder / pod["spec"]["nodeName"] / "cgroups").read_text().split()[0])
+        cgroup = next(top.rglob(status["containerID"].removeprefix("containerd://")))
+        return [int(pid) for pid in (cgroup / "cgroup.procs").read_text().split()]
+
 
 def _own_cgroups() -> Iterator[Path]:
     for line in Path("/proc/self/cgroup").read_text().splitlines():

@@ -18,13 +18,17 @@ _POLICY = """\
 version: 1
 policies:
   - name: leave-early
-    selector: {scheduler: kubernetes, namespace: "cordon*", pod_labels: {team: nlp}, pod_owner: Job/llama}
+    selector: {scheduler: kubernetes, namespace: "cordon*", pod_labels: {team: nlp}, pod_owner: Job/*}
     triggers: [on_drain]
     after_notice: stop
   - name: on-eviction
     selector: {scheduler: kubernetes, namespace: "evict*"}
     triggers: [on_eviction]
     after_notice: stop
+  - name: scheduled
+    selector: {scheduler: kubernetes, namespace: "scheduled*"}
+    schedule: {every: 10s}
+    retention: {keep_last: 1}
   - name: others
     selector: {scheduler: kubernetes}
     triggers: [on_drain]

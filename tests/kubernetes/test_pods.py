@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -14,7 +18,7 @@ import pytest
 import yaml
 
 from tests.kubernetes import images
-from tests.kubernetes.cluster import Kubernetes
+from tests.kubernetes.cluster import Kubernetes, until
 from tests.kubernetes.deployment import (
     STEPS,
     Tenant,
@@ -28,6 +32,8 @@ from tests.kubernetes.deployment import (
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(900)]
 NewTenant = Callable[[str], Tenant]
+_PEERS = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"team": "nlp"}}}
+APART = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [_PEERS]}}
 
 
 @cache
@@ -54,6 +60,12 @@ def exit_codes(team: Tenant) -> list[int]:
 
 def node_of(pod: Any) -> str:
     return str(pod["spec"]["nodeName"])
+
+
+def kill(pids: list[int]) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
 
 
 def replace_agents(cluster: Kubernetes) -> None:
@@ -104,6 +116,45 @@ def test_a_policy_saves_an_evicted_pod_before_sigterm(cluster: Kubernetes, tenan
     team.kubectl("delete", "pod", name_of(first[0]))
     team.training(after=first)
     assert_continued(team)
+
+
+def test_a_policy_sees_the_cordon_of_any_rank(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team = tenant("cordoned")
+    job = team.example("jobset.yaml")
+    job["spec"]["template"]["spec"]["affinity"] = APART
+    cluster.apply(job)
+    cluster.kubectl("cordon", node_of(team.training(2)[1]))
+    team.kubectl("wait", "--for=condition=Failed", "job/mixtral", "--timeout=120s")
+    team.kubectl("delete", "job/mixtral", "--cascade=foreground")
+    cluster.apply(team.example("jobset.yaml"))
+    team.training(2)
+    assert_continued(team, 2)
+
+
+def test_a_killed_pod_goes_on_from_a_scheduled_snapshot(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team = tenant("scheduled")
+    cluster.apply(team.example("job.yaml"))
+    first = team.training()
+    log = ["logs", "-n", "cw-snapshot", "ds/agent", "--all-pods", "-c", "policy"]
+    until("retention applies", lambda: f"{team.name}.llama: deleted" in cluster.kubectl(*log))
+    kill(cluster.pids(first[0], "train"))
+    team.training(after=first)
+    assert_continued(team)
+
+
+def test_a_job_survives_a_runner_killed_in_the_pause(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team = tenant("paused")
+    cluster.apply(team.example("job.yaml"))
+    pod = team.training()[0]
+    agent = next(one for one in cluster.pods("cw-snapshot") if node_of(one) == node_of(pod))
+    states = [Path(f"/proc/{pid}/status") for pid in cluster.pids(pod, "train")]
+    cluster.kubectl("cordon", node_of(pod))
+    while not any("(stopped)" in state.read_text() for state in states):
+        time.sleep(0.001)
+    kill(cluster.pids(agent, "policy"))
+    assert name_of(team.training()[0]) == name_of(pod)
+    assert team.finish() == ["begun", "done"]
+    assert losses(team.data) == undisturbed(1)
 
 
 def test_another_namespace_gets_nothing(cluster: Kubernetes, tenant: NewTenant) -> None:
@@ -166,9 +217,11 @@ def test_two_pods_go_on_at_new_addresses(
     deploy(cluster, *components)
     team = tenant("pair")
     job = team.example("jobset.yaml")
-    apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"team": "nlp"}}}
     spec = job["spec"]["template"]["spec"]
-    spec["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}}
+    if components:  # as root, the job needs the most capabilities back
+        cluster.kubectl("label", "namespace", team.name, "pod-security.kubernetes.io/enforce-")
+        del spec["securityContext"], spec["containers"][0]["securityContext"]
+    spec["affinity"] = APART
     cluster.apply(job)
     first = team.training(2)
     team.kubectl("delete", "pod", name_of(first[1]))
