@@ -18,7 +18,7 @@ from workshop import DEBIAN_ARCH, GLIBC, HERE, HOME, PROJECT, VERSION, link_tree
 
 # Agents and jobs keep running through an upgrade, so nothing is restarted.
 _RELOAD = "if [ -d /run/systemd/system ]; then systemctl daemon-reload || true; fi"
-_APPLETS = "sh cat cp date dirname env grep kill ln ls mkdir mount mv nice ps readlink rm sleep tail tar"
+_APPLETS = "sh cat cp date dirname env grep kill ln ls mkdir mount mv ps readlink rm sleep tail tar"
 
 
 def _epoch() -> int:

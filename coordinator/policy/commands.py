@@ -18,7 +18,9 @@ from cw_snapshot.errors import ExitCode
 
 OURS = (sys.executable, "-I", "-m", "cw_snapshot.cli")
 """The argv prefix of our own commands."""
-PATIENT = ("nice", "-n", "19", *OURS)
+_NICE = "import os, sys; os.nice(19); os.execv(sys.argv[1], sys.argv[1:])"
+"""Our container image has no nice(1)."""
+PATIENT = (sys.executable, "-I", "-S", "-c", _NICE, *OURS)
 """The same for an I/O- and CPU-heavy command, which may yield to this node's jobs."""
 _GO_AWAY = 2 * deadlines.GIVE_UP
 """After SIGTERM a take resumes its job, which may take criu a long time. Only after this delay is the take

@@ -59,7 +59,8 @@ class Bench:
         given: Any = None,
         *_: Any,
     ) -> Ended:
-        words = [word for word in words if word not in commands.PATIENT]
+        if words[0] == commands.OURS[0]:
+            words = [word for word in words if word not in commands.PATIENT]
         assert environment["CW_SNAPSHOT_REPOSITORY"] == "/r"
         self.ran.append(tuple(words))
         self.given.append(given)
