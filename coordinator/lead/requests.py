@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -50,3 +51,5 @@ class RestoreRequest:
     assume_dead: Sequence[str] = ()
     into: Sequence[Target] = ()
     """The new container of each tree."""
+    lease: timedelta | None = None
+    """The term of its lease; zero for none, None for the one that the job had."""

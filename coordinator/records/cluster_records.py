@@ -39,6 +39,8 @@ class ClusterJob:
     """In the same form, the UDP ports that have moved in this incarnation (docs/internals/routes.md)."""
     owner: str = ""
     """See :mod:`owners`; empty if `user` tells."""
+    lease: float = 0
+    """The term of its lease in seconds; 0 if it has none (docs/internals/leases.md)."""
 
     @property
     def may_run_on(self) -> list[str]:
