@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import Any
 
 import click
@@ -80,7 +81,7 @@ def down_command(context: Context, name: str) -> None:
     context.emit("lab-down", {"lab": name}, lambda: click.echo(f"lab {name} is down"))
 
 
-@command("exec", ExitCode.NOT_FOUND, context_settings={"allow_interspersed_args": False})
+@command("exec", ExitCode.REFUSED, ExitCode.NOT_FOUND, context_settings={"allow_interspersed_args": False})
 @_lab_option
 @click.argument("node")
 @click.argument("words", metavar="CMD...", nargs=-1, required=True, type=click.UNPROCESSED)
@@ -88,6 +89,7 @@ def exec_command(name: str, node: str, words: tuple[str, ...]) -> None:
     """Run a command on a node and exit with its status."""
     require_root()
     lab = labs.find(name)
+    lab.require_power(node)
     enter = host_names.entering(lab.plan, lab.folder, lab.node(node))
     try:
         with callers_core_limit():
@@ -126,6 +128,69 @@ def mend_command(context: Context, name: str, node: str, nic: str) -> None:
     context.emit("lab-link", document, lambda: click.echo(f"{node} {nic}: {network.Link.UP}"))
 
 
+@command("kill", ExitCode.NOT_FOUND)
+@settings_options()
+@_lab_option
+@click.option("--unconfirmed", is_flag=True, help="The scheduler does not learn that the node is off.")
+@click.argument("node")
+def kill_command(context: Context, name: str, unconfirmed: bool, node: str) -> None:
+    """Cut a node's power: silent links, dead processes, no cache."""
+    _change(context, name, node, lambda lab: lab.kill(node, confirmed=not unconfirmed))
+
+
+@command("revive", ExitCode.NOT_FOUND)
+@settings_options()
+@_lab_option
+@click.argument("node")
+def revive_command(context: Context, name: str, node: str) -> None:
+    """Put a killed, isolated or drained node back into service."""
+    _change(context, name, node, lambda lab: lab.revive(node))
+
+
+@command("drain", ExitCode.NOT_FOUND)
+@settings_options()
+@_lab_option
+@click.option("--reason", default="drained by hand", help="Shown in logs and refusals.")
+@click.argument("node")
+def drain_command(context: Context, name: str, reason: str, node: str) -> None:
+    """Ask jobs to leave a node, as a scheduler does."""
+    _change(context, name, node, lambda lab: lab.drain(node, reason))
+
+
+@command("isolate", ExitCode.NOT_FOUND)
+@settings_options()
+@_lab_option
+@click.argument("node")
+def isolate_command(context: Context, name: str, node: str) -> None:
+    """Silence all links of a node, its agent's too. Its processes keep running."""
+    _change(context, name, node, lambda lab: lab.isolate(node))
+
+
+@command("rejoin", ExitCode.REFUSED, ExitCode.NOT_FOUND)
+@settings_options()
+@_lab_option
+@click.argument("node")
+def rejoin_command(context: Context, name: str, node: str) -> None:
+    """Reconnect an isolated node."""
+    _change(context, name, node, lambda lab: lab.rejoin(node))
+
+
+def _change(context: Context, name: str, node: str, change: Callable[[Lab], None]) -> None:
+    require_root()
+    lab = labs.find(name)
+    with callers_core_limit():  # a new agent passes it on to jobs
+        change(lab)
+    state = _state(lab, node, network.links(lab.plan))
+    document = {"lab": name, "node": node, "state": state}
+    context.emit("lab-node", document, lambda: click.echo(f"{node}: {state}"))
+
+
+def _state(lab: Lab, node: str, links: dict[str, network.Link]) -> str:
+    state = lab.state(node)
+    silent = links.get(lab.node(node).management.name) is network.Link.SILENT
+    return "isolated" if silent and state != "killed" else state
+
+
 def _describe_if_there(lab: Lab) -> dict[str, Any] | None:
     try:
         return _describe(lab)
@@ -144,6 +209,7 @@ def _describe(lab: Lab) -> dict[str, Any]:
             {
                 "node": node.name,
                 "address": node.address,
+                "state": _state(lab, node.name, links),
                 "nics": [nic.to_json() for nic in network.nics(node, links)],
                 "processes": len(namespaces.processes([node.namespace])),
             }
@@ -163,13 +229,26 @@ def _print_nodes(documents: list[dict[str, Any]]) -> None:
             nic["ipv6"],
             nic["link"],
             str(node["processes"]),
+            node["state"],
         )
         for lab in documents
         for node in lab["nodes"]
         for nic in node["nics"]
     ]
-    print_table(("LAB", "NODE", "MANAGEMENT", "NIC", "IPV4", "IPV6", "LINK", "PROCESSES"), rows)
+    print_table(("LAB", "NODE", "MANAGEMENT", "NIC", "IPV4", "IPV6", "LINK", "PROCESSES", "STATE"), rows)
 
 
-for _command in (up_command, status_command, down_command, exec_command, cut_command, mend_command):
+for _command in (
+    up_command,
+    status_command,
+    down_command,
+    exec_command,
+    cut_command,
+    mend_command,
+    kill_command,
+    revive_command,
+    drain_command,
+    isolate_command,
+    rejoin_command,
+):
     lab_command.add_command(_command)

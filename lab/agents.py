@@ -15,6 +15,8 @@ from cw_snapshot.lab import host_names, namespaces
 from cw_snapshot.lab.plan import LabPlan, Node
 
 PORT = 7431
+STATES = "node-states"
+"""The folder in which a lab plays the scheduler (docs/spares.md)."""
 _AGENT = ("-I", "-m", "cw_snapshot.cli", "agent")
 _OF_THE_MACHINE = ("CW_SNAPSHOT_CRIU_BUNDLE", "CW_SNAPSHOT_LIBCUDA")
 """Settings that a lab's agents inherit from their caller: which criu and which driver to use."""
@@ -35,6 +37,11 @@ def node_folder(folder: Path, node: Node) -> Path:
     return folder / "nodes" / node.name
 
 
+def killed_mark(folder: Path, node: Node) -> Path:
+    """Exists while a node has no power, whether or not the scheduler knows."""
+    return folder / f"{node.name}.killed"
+
+
 def certificates_folder(folder: Path) -> Path:
     return folder / "certificates"
 
@@ -48,17 +55,19 @@ def write_cluster(plan: LabPlan, folder: Path) -> Path:
         "certificate": "certificates/coordinator.pem",
         "key": "certificates/coordinator.key",
         "nodes": {node.name: f"{node.address}:{PORT}" for node in plan.members},
+        "node_states": STATES,
     }
     path.write_text(json.dumps(document, indent=1) + "\n")
     return path
 
 
 def start_missing(plan: LabPlan, folder: Path) -> list[str]:
-    """Start the agent of every node that has none. Returns these nodes' names when all are ready.
+    """Start the agent of every node that has power and no agent. Returns their names when all are ready.
 
     :raises AgentNotStartedError: an agent did not become ready.
     """
-    missing = [node for node in plan.members if running(folder, node) is None]
+    powered = [node for node in plan.members if not killed_mark(folder, node).exists()]
+    missing = [node for node in powered if running(folder, node) is None]
     with ExitStack() as pipes:
         started = [(node, pipes.enter_context(_start(plan, folder, node))) for node in missing]
         for node, agent in started:

@@ -49,6 +49,15 @@ class NodeNotFoundError(CwError):
     exit_code = ExitCode.NOT_FOUND
 
 
+class NodeKilledError(CwError):
+    """Node {node} was killed.
+
+    Fix: `cw-snapshot lab revive --lab {lab} {node}` starts it again.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
 class LabDiffersError(CwError):
     """Lab {lab} is already up, with {nodes} nodes and {nics} NICs.
 
@@ -90,6 +99,64 @@ class Lab:
         if found is None:
             raise NodeNotFoundError(lab=self.name, node=name, count=self.plan.nodes)
         return found
+
+    def isolate(self, node: str) -> None:
+        """Silence all cables of a node, management too. Its processes keep running."""
+        network.connect(self.plan, self.node(node), on=False)
+
+    def rejoin(self, node: str) -> None:
+        """Undo :meth:`isolate`."""
+        self.require_power(node)
+        network.connect(self.plan, self.node(node), on=True)
+
+    def kill(self, node: str, *, confirmed: bool = True) -> None:
+        """Cut a node's power: its cables fall silent, its processes die, and its cache is gone.
+
+        :param confirmed: the scheduler learns that the node is off.
+        """
+        member = self.node(node)
+        agents.killed_mark(self.folder, member).touch()
+        self.isolate(node)  # first: a dead node sends no FIN
+        namespaces.halt_processes(member.namespace)
+        namespaces.end_processes([member.namespace], _PATIENCE)
+        if confirmed:
+            self._mark(node, "fenced", "the lab has cut its power")
+        shutil.rmtree(agents.node_folder(self.folder, member) / "cache", ignore_errors=True)
+
+    def revive(self, node: str) -> None:
+        """Put a killed, isolated or drained node back into service."""
+        member = self.node(node)
+        with _lock():
+            for kind in ("fenced", "drain"):  # first: nothing may run on a node that counts as off
+                self._mark_path(node, kind).unlink(missing_ok=True)
+            agents.killed_mark(self.folder, member).unlink(missing_ok=True)
+            self.rejoin(node)
+            agents.start_missing(self.plan, self.folder)
+
+    def drain(self, node: str, reason: str = "drained by hand") -> None:
+        """Ask jobs to leave a node, as a scheduler does. It is no spare until :meth:`revive`."""
+        self._mark(self.node(node).name, "drain", reason)
+
+    def state(self, node: str) -> str:
+        """`killed`, `drained` or `up`."""
+        if agents.killed_mark(self.folder, self.node(node)).exists():
+            return "killed"
+        return "drained" if self._mark_path(node, "drain").exists() else "up"
+
+    def require_power(self, node: str) -> None:
+        """:raises NodeKilledError: the node is off."""
+        if self.state(node) == "killed":
+            raise NodeKilledError(lab=self.name, node=node)
+
+    def _mark_path(self, node: str, kind: str) -> Path:
+        return self.folder / agents.STATES / f"{node}.{kind}"
+
+    def _mark(self, node: str, kind: str, reason: str) -> None:
+        draft = self._mark_path(node, f"{kind}.new")
+        draft.parent.mkdir(mode=0o700, exist_ok=True)
+        draft.touch(mode=0o600)
+        draft.write_text(reason + "\n", errors="replace")
+        draft.replace(self._mark_path(node, kind))
 
 
 def up(name: str, nodes: int, nics: int) -> tuple[Lab, bool]:

@@ -112,6 +112,16 @@ def processes(names: Iterable[str], unnamed: Iterable[int] = ()) -> dict[int, st
     return found
 
 
+def halt_processes(name: str) -> None:
+    """Stop everything that runs in a namespace, so that no process can record the death of another."""
+    stopped: set[int] = set()
+    while fresh := processes([name]).keys() - stopped:
+        for pid in sorted(fresh):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGSTOP)
+        stopped |= fresh
+
+
 def end_processes(names: Sequence[str], patience: timedelta, unnamed: Collection[int] = ()) -> None:
     """Kill everything that runs in these namespaces, and wait until it is gone.
 

@@ -153,6 +153,16 @@ def mend(plan: LabPlan, node: Node, nic: str) -> None:
     _set_forwarding(plan, port, on=True)
 
 
+def connect(plan: LabPlan, node: Node, *, on: bool) -> None:
+    """Pass or silently drop the frames of all of a node's cables, management too. Pulled cables stay so."""
+    now = links(plan)
+    ports = [port for port in (*node.nics, node.management) if now[port.name] is not Link.CUT]
+    commands = "".join(f"link set dev {port.name} state {3 if on else 0}\n" for port in ports)
+    namespaces.run(["bridge", "-n", plan.switch, "-batch", "-"], commands)
+    if on:  # an unanswered ARP request would fail the next connection
+        namespaces.ip("neighbour", "flush", "to", node.address, "dev", plan.host_interface)
+
+
 def _port(node: Node, nic: str) -> Port:
     port = node.nic(nic)
     if port is None:

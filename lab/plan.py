@@ -24,7 +24,7 @@ from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 MOST_NODES = 200
 MOST_NICS = 16
 MANAGEMENT = "mgmt0"
-"""Name of the management NIC in every node. It is never cut."""
+"""Name of the management NIC in every node. Only isolating or killing the node cuts it."""
 HOST_PORT = "host"
 """Name, in the switch, of the link to the host."""
 

@@ -1,0 +1,18 @@
+"""Whoever hands out a cluster's nodes: their states, spares, and draining (docs/spares.md)."""
+
+from __future__ import annotations
+
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator.schedulers.plain import PlainScheduler
+from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
+from cw_snapshot.coordinator.settings import Settings
+
+__all__ = ["NoSparesError", "NodeState", "Scheduler", "scheduler_of"]
+
+
+def scheduler_of(job: ClusterJob, settings: Settings) -> Scheduler:
+    """The scheduler of a job's nodes. Use one object for all calls of a recovery or a move.
+
+    :raises SettingsError: the cluster file's `spares` or `node_states` can't be used.
+    """
+    return PlainScheduler.of(job, settings)

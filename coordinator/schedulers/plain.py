@@ -1,0 +1,83 @@
+"""A cluster without a scheduler, such as a lab: the cluster file names the spares and the node states."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from cw_snapshot.coordinator.ownership import check_file
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator.schedulers.marks import Marks
+from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
+from cw_snapshot.coordinator.settings import Settings, SettingsError
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.given_path import given_path
+
+
+class NodeOutOfServiceError(CwError):
+    """Node {node} is out of service: {reason}
+
+    Fix: choose another node. If this one is well again, delete its files in {folder}.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+@dataclass(frozen=True)
+class PlainScheduler(Scheduler):
+    """Hands out idle nodes that are in service."""
+
+    job: ClusterJob
+    marks: Marks
+    pool: Sequence[str] | None = None
+    """The only nodes that may be spares; None for any."""
+
+    @classmethod
+    def of(cls, job: ClusterJob, settings: Settings) -> PlainScheduler:
+        """:raises SettingsError: the cluster file's `spares` or `node_states` can't be used."""
+        path, folder = settings.cluster, settings.state_dir / "node-states"
+        if path is None:
+            return cls(job, Marks(folder))
+        try:
+            check_file(path)
+            data = json.loads(path.read_text())
+            pool, states = data.get("spares"), data.get("node_states", str(folder))
+            if not isinstance(states, str) or not states or "\0" in states:
+                raise ValueError("node_states must be the path of a folder")
+            if not isinstance(pool, list | None):
+                raise ValueError("spares must be a list of node names")
+            if unknown := [node for node in pool or () if node not in list(data.get("nodes", ()))]:
+                raise ValueError(f"spares: {unknown[0]!r} is not among the nodes")
+            return cls(job, Marks(path.parent / given_path(states)), pool)
+        except (OSError, ValueError, TypeError, AttributeError) as error:
+            raise SettingsError(evidence=[f"{path}: {error}"]) from error
+
+    def states(self, nodes: Sequence[str]) -> dict[str, NodeState]:
+        return {node: self.marks.state(node) for node in nodes}
+
+    def spares(self, count: int, *, idle: Sequence[str], plan_only: bool = False) -> list[str]:
+        fit, unfit = [], [f"{node}: busy or silent" for node in self.pool or () if node not in idle]
+        for node, state in self.states([node for node in idle if node not in self.job.nodes]).items():
+            if state.off or state.draining:
+                unfit.append(f"{node}: {'off' if state.off else 'drained'} ({state.reason})")
+            elif self.pool is not None and node not in self.pool:
+                unfit.append(f"{node}: idle, but not among the cluster file's spares")
+            else:
+                fit.append(node)
+        if len(fit) < count:
+            evidence = unfit or ["every other node is busy or silent"]
+            raise NoSparesError(job=self.job.id, count=count, found=len(fit), evidence=evidence)
+        return fit[:count]
+
+    def claim(self, nodes: Sequence[str]) -> None:
+        for node, state in self.states(nodes).items():
+            if state.off or state.draining:
+                raise NodeOutOfServiceError(node=node, reason=state.reason, folder=self.marks.folder)
+
+    def give_back(self, nodes: Sequence[str]) -> None:
+        """Nothing was reserved."""
+
+    def leave(self, node: str, reason: str | None) -> None:
+        if reason is not None:
+            self.marks.drain(node, reason)
