@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from cw_snapshot.coordinator.node.job_input import input_of
 from cw_snapshot.coordinator.node.job_secrets import withheld
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.records.jobs import check_identity, parse_labels
-from cw_snapshot.coordinator.settings import parse_variables
+from cw_snapshot.coordinator.settings import parse_duration, parse_variables
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, why_no_preload
 
@@ -33,6 +34,12 @@ _OPTIONS = (
         type=NodeNames(),
         metavar="A,B",
         help="Run on these cluster nodes, one tree on each, in this order.",
+    ),
+    click.option(
+        "--lease",
+        metavar="DURATION",
+        help="With --nodes: a node that is cut off for this long kills its tree, so that the job can be "
+        "recovered without it.",
     ),
     click.option("--user", help="Run the job as this user."),
     click.option(
@@ -64,6 +71,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
         user: str | None,
         pass_env: tuple[str, ...],
         gpu: bool,
+        lease: str | None,
         cmd: tuple[str, ...],
         **others: Any,
     ) -> Any:
@@ -84,6 +92,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
             gpu=gpu,
             stdin=input_of(),
             pass_env=passed,
+            lease=None if lease is None else _term(lease, on_nodes=others["nodes"] is not None),
         )
         return function(context, request, **others)
 
@@ -91,6 +100,15 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
     for option in reversed(_OPTIONS):
         made = option(made)
     return made
+
+
+def _term(text: str, *, on_nodes: bool) -> timedelta:
+    if not on_nodes:
+        raise UsageError(what="--lease is for jobs on nodes of a cluster; give --nodes too")
+    try:
+        return parse_duration(text)
+    except ValueError as error:
+        raise UsageError(what=f"--lease: {error}") from error
 
 
 def _gpu_note(job: str, *, on_nodes: bool) -> str:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
 
 from cw_snapshot.coordinator.allocation import allocation_end, labels_here
-from cw_snapshot.coordinator.lead import failures
+from cw_snapshot.coordinator.lead import failures, leases
 from cw_snapshot.coordinator.lead.agent_links import NodeLinks
 from cw_snapshot.coordinator.lead.cluster import AgentClient, Cluster, NoClusterError, answers_of, ask_all
 from cw_snapshot.coordinator.lead.cluster_findings import without_inner_connections
@@ -23,7 +23,9 @@ from cw_snapshot.coordinator.lead.placement import PlacementError, choose_nodes,
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.lead.site import Landing, Site
+from cw_snapshot.coordinator.lead.witnesses import panel_of
 from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.node.lease_holding import ContainerLeaseError
 from cw_snapshot.coordinator.protocol.barrier import Outcome, Phase
 from cw_snapshot.coordinator.protocol.epochs import Epochs
 from cw_snapshot.coordinator.protocol.links import Facts, Links
@@ -61,6 +63,7 @@ class AgentSite(Site):
         self._facts: Mapping[str, wire.NodeFacts] = {}
         self._bytes: dict[str | None, tuple[int, int]] = {}
         self._sums = (0, 0)
+        self._links: NodeLinks | None = None
 
     @property
     def cluster(self) -> Cluster:
@@ -127,12 +130,13 @@ class AgentSite(Site):
         begins = {m: to_wire(order, self.settings, gpu=gpu) for m, order in zip(members, orders, strict=True)}
         for begin in begins.values():
             begin.MergeFrom(common)
-        self._refuse_old_agents(nodes, max(begin.protocol for begin in begins.values()))
-        return NodeLinks(
+        self.refuse_old_agents(nodes, max(begin.protocol for begin in begins.values()))
+        self._links = NodeLinks(
             {m: self._clients[node] for m, node in zip(members, nodes, strict=True)}, begins, broker
         )
+        return self._links
 
-    def _refuse_old_agents(self, nodes: Sequence[str], wanted: int) -> None:
+    def refuse_old_agents(self, nodes: Sequence[str], wanted: int) -> None:
         """They would refuse too, but gRPC may lose the reason when a stream ends while we write to it."""
         if old := [node for node in dict.fromkeys(nodes) if self._facts[node].protocol < wanted]:
             facts, evidence = self._facts[old[0]], [f"too old: {', '.join(old)}"]
@@ -226,6 +230,8 @@ class AgentSite(Site):
     def landing(self, request: RestoreRequest, commit: Commit, repository: Repository) -> Iterator[Landing]:
         job, cluster, known = commit.job, self.cluster, self.store.cluster.find(commit.job)
         where = self._may_run_on(commit, known)
+        if term := _lease_term(request, commit, known):
+            leases.check(cluster, term)
         if self.op is None:
             refuse_if_running(job, where, cluster, request.assume_dead)
             yield self._place(request, commit, repository)
@@ -241,15 +247,35 @@ class AgentSite(Site):
                     # Another machine may have started at the same time. By now both restores are known to
                     # their nodes, so at least one finds the other.
                     refuse_if_running(job, [], awake.result(), operation=name)
+                    if term:
+                        leased.enter_context(self._leased(self.job(job), name, request.assume_dead))
+                    else:
+                        leases.do_without(job, awake.result())
 
                 incarnation = max(commit.incarnation, known.incarnation if known else 0) + 1
                 landing = replace(
                     self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
                 )
-                with self._recorded(request, commit, landing, known):
+                with self._recorded(request, commit, landing, known), ExitStack() as leased:
                     yield landing
         except InterruptedBySignalError as error:
             raise failures.RestoreAbortedError(cause=error.message, fix="restore again.") from error
+
+    @contextmanager
+    def _leased(self, job: ClusterJob, operation: str, dead: Sequence[str]) -> Iterator[None]:
+        """Get a lease for a restore, and send it to the members with the next phase."""
+        assert self._links is not None
+        self.refuse_old_agents(job.nodes, leases.PROTOCOL)
+        with panel_of(job.id, self.cluster) as panel:
+            lease = leases.begin(panel, job, timedelta(seconds=job.lease), restore=operation, dead=dead)
+            members = zip(member_names(job.nodes), job.nodes, strict=True)
+            self._links.brief({member: {"lease": asdict(lease), "node": node} for member, node in members})
+            try:
+                yield
+            except CwError as error:
+                if not isinstance(error, failures.RestoreUnsureError):
+                    leases.withdraw(panel, lease)
+                raise
 
     def _may_run_on(self, commit: Commit, known: ClusterJob | None) -> list[str]:
         """A job that another machine started is known by its snapshot alone."""
@@ -295,6 +321,7 @@ class AgentSite(Site):
             redirects=landing.placement.redirects,
             ends=allocation_end(os.environ),
             owner=before.get("owner", ""),
+            lease=_lease_term(request, commit, known).total_seconds(),
         )
         if request.into:
             record = ClusterJob(**record_in(request.into[0], asdict(record), landing.placement))
@@ -317,6 +344,17 @@ class AgentSite(Site):
             raise failures.of_restore(
                 job, done, self._kill(job, landing.incarnation, running)
             ) from done.raised
+
+
+def _lease_term(request: RestoreRequest, commit: Commit, known: ClusterJob | None) -> timedelta:
+    """The term of the restored job's lease; zero for none."""
+    if request.into and request.lease:
+        raise ContainerLeaseError(job=commit.job)
+    if request.into or request.lease is not None:
+        return request.lease or timedelta()
+    taken = commit.summary.get("cluster_job") or {}
+    is_current = known and known.incarnation >= commit.incarnation
+    return timedelta(seconds=known.lease if known and is_current else taken.get("lease", 0))
 
 
 def _has_moved(known: ClusterJob, commit: Commit) -> bool:

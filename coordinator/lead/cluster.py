@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from itertools import count
 from pathlib import Path
@@ -33,6 +33,7 @@ CALL = timedelta(seconds=10)
 """Timeout for calls that an agent answers immediately."""
 _SETTLE = timedelta(seconds=3)
 """A paused job may be waiting for the other nodes' answers."""
+_WITNESSES = 5
 _channels = count()
 
 
@@ -88,6 +89,8 @@ class Cluster:
     nodes: Mapping[str, str]
     """Name of each node, and HOST:PORT of its agent."""
     identity: Identity
+    witnesses: Mapping[str, str] = field(default_factory=dict)
+    """The nodes that keep new leases, in the same form."""
 
     @classmethod
     def load(cls, path: Path) -> Cluster:
@@ -107,7 +110,10 @@ class Cluster:
         for node, address in nodes.items():
             if not _ADDRESS.fullmatch(address):
                 raise ClusterFileError(path=path, why=f"{address!r} of node {node} is not HOST:PORT")
-        return cls(nodes, identity)
+        witnesses = data.get("witnesses", list(nodes)[:_WITNESSES])
+        if not isinstance(witnesses, list) or not all(isinstance(w, str) and w in nodes for w in witnesses):
+            raise ClusterFileError(path=path, why="`witnesses` must be a list of names from `nodes`")
+        return cls(nodes, identity, {node: nodes[node] for node in witnesses})
 
     def only(self, nodes: Iterable[str]) -> Cluster:
         """A subset of the cluster. Unknown nodes are ignored."""

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 
 from cw_snapshot.coordinator.allocation import allocation_end, labels_here
+from cw_snapshot.coordinator.lead import leases
 from cw_snapshot.coordinator.lead.cluster import CALL, Cluster, NodeUnreachableError, answers_of, ask_all
 from cw_snapshot.coordinator.lead.move_verdict import MoveUndecidedError, located
 from cw_snapshot.coordinator.node.job_secrets import with_net_key, without_store_keys
@@ -269,7 +270,7 @@ def start(
         raise UsageError(what="--nproc-per-node starts the ranks by itself; give it to torchrun instead")
     with jobs.alone(request.job):
         known = jobs.find(request.job)
-        refuse_if_running(request.job, known.may_run_on if known else [], cluster)
+        awake = refuse_if_running(request.job, known.may_run_on if known else [], cluster)
         with cluster.connect(nodes) as clients:
             facts = answers_of(ask_all({node: client.describe for node, client in clients.items()}))
             chosen = {node: job_addresses(node, facts[node], interface) for node in nodes}
@@ -283,21 +284,27 @@ def start(
                 labels=labels_here(request.labels, environment),
                 ends=allocation_end(environment),
             )
-            jobs.save(record)
             master = chosen[nodes[0]][1][0]
-            answers = ask_all(
-                {
-                    tree: partial(
-                        clients[node].start,
-                        _start_request(request, record, tree, master, chosen[node][0], environment),
-                    )
-                    for tree, node in enumerate(nodes)
-                }
-            )
-            if any(isinstance(answer, CwError) for answer in answers.values()):
+            starts = {
+                tree: partial(
+                    clients[node].start,
+                    _start_request(request, record, tree, master, chosen[node][0], environment),
+                )
+                for tree, node in enumerate(nodes)
+            }
+            answers = {}
+            try:
+                with leases.starting(record, cluster.only([*awake.nodes, *nodes]), request.lease):
+                    jobs.save(record)
+                    answers = ask_all(starts)
+                    answers_of(answers)
+            except CwError:
                 started = [t for t, answer in answers.items() if not isinstance(answer, CwError)]
                 ask_all({t: partial(clients[nodes[t]].end, request.job, t, timedelta()) for t in started})
-                answers_of(answers)
+                raise
+            if request.lease:
+                record = replace(record, lease=request.lease.total_seconds())
+                jobs.save(record)
     return record
 
 

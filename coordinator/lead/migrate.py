@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from functools import partial
 
-from cw_snapshot.coordinator.lead import failures
+from cw_snapshot.coordinator.lead import failures, leases
 from cw_snapshot.coordinator.lead.agent_site import AgentSite
 from cw_snapshot.coordinator.lead.cluster_jobs import ask_everybody, job_addresses, trees_of
 from cw_snapshot.coordinator.lead.conduct import Conductor
@@ -223,7 +223,9 @@ class _Move:
             if bad := refusals_that_stand(self._report.findings, force=self._request.force):
                 raise MoveRefusedError(bad)
             self._site.stage("measure" if self._plan_only else "ahead")
-            self._links.brief({self._after[tree]: facts for tree, facts in planned.items()})
+            if any(facts.get("lease") for facts in planned.values()):
+                self._site.refuse_old_agents(self._nodes, leases.PROTOCOL)
+            self._links.brief({self._after[t]: facts | {"node": self._to[t]} for t, facts in planned.items()})
         elif phase is Phase.OPEN:
             self._collect()
             if bad := refusals_that_stand(self._too_slow(), force=self._request.force):

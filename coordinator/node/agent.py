@@ -21,6 +21,7 @@ import grpc
 
 from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.node import links, topics
+from cw_snapshot.coordinator.node.lease_witness import witness_of
 from cw_snapshot.coordinator.node.logs import read_log
 from cw_snapshot.coordinator.node.move_watch import MoveWatch
 from cw_snapshot.coordinator.node.spawning import Workers
@@ -107,7 +108,7 @@ class Agent:
         self._under_way: list[wire.Begin] = []
         """The Begin messages of running operations."""
         self._standbys = Standbys(settings.state_dir)
-        self.moves = MoveWatch(settings.state_dir)
+        self.moves = MoveWatch(settings.state_dir, witness_of(node, settings.state_dir).renew)
 
     def admit(self, call: str, context: grpc.ServicerContext) -> dict[str, Any]:
         """Who calls, from where, and for whom.

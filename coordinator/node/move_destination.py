@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from cw_snapshot.coordinator.allocation import step_daemon
+from cw_snapshot.coordinator.node.lease_holding import Guarding
 from cw_snapshot.coordinator.node.move_work import MoveWork, Steps
 from cw_snapshot.coordinator.node.preflight import MoveRefusedError
 from cw_snapshot.coordinator.protocol import deadlines
@@ -110,6 +111,9 @@ class DestinationWork(MoveWork):
         self._place.store.save(self._saved)
         self._routes = Routes(order.job, order.tree, launched.init)
         self._routes.prepare()
+        if self._heard.get("lease"):
+            told = {"node": "an unnamed node", **self._heard}  # older commands don't say
+            Guarding(told, self._place.store, order.tree, launched.init, Path(old["log"])).confirm()
 
     def _break(self, error: Exception) -> None:
         for waiting in (self._tree, self._link):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 from datetime import timedelta
 
+from cw_snapshot.coordinator.node.lease_holding import lease_of
 from cw_snapshot.coordinator.node.move_work import MoveWork, Steps
 from cw_snapshot.coordinator.node.work import Workplace
 from cw_snapshot.coordinator.protocol import deadlines
@@ -68,6 +69,7 @@ class SourceWork(MoveWork):
         return {
             "outline": self._tree.outline(),
             "record": asdict(self._record),
+            "lease": lease_of(self._place.store, self._record),
             "port": self._link.port,
             "processes": self._job.processes,
         }

@@ -9,10 +9,11 @@ import signal
 import socket
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from cw_snapshot.coordinator.protocol import deadlines, verdicts
+from cw_snapshot.coordinator.protocol import deadlines, renewals, verdicts
 from cw_snapshot.coordinator.protocol.verdicts import Verdict
 from cw_snapshot.coordinator.records.ledger import FOOTPRINT, PROMISE, Ledger
 from cw_snapshot.coordinator.records.presence import lives
@@ -25,9 +26,13 @@ _log = logging.getLogger(__name__)
 
 
 class MoveWatch:
-    """Two threads that last as long as the agent."""
+    """Two threads that last as long as the agent.
 
-    def __init__(self, state_dir: Path) -> None:
+    :param renew: answers the guards of leases, which use the same UDP port.
+    """
+
+    def __init__(self, state_dir: Path, renew: Callable[[bytes], bytes | None] = lambda _: None) -> None:
+        self._renew = renew
         self._state_dir = state_dir
         self._ledger = Ledger(state_dir)
         self._wake = threading.Event()
@@ -40,7 +45,9 @@ class MoveWatch:
             link, resolved = verdicts.datagram_socket(address)
             link.bind(resolved)
         except OSError as error:
-            self._say(f"warning: can't answer for the verdicts of moves on UDP {address}: {error}")
+            self._say(
+                f"warning: can't answer for the verdicts of moves, or for leases, on UDP {address}: {error}"
+            )
         else:
             threading.Thread(target=self._answer, args=(link,), name="verdicts", daemon=True).start()
 
@@ -67,11 +74,16 @@ class MoveWatch:
         ledger = self._ledger
         while True:
             try:
-                question, asker = link.recvfrom(verdicts.MOST_BYTES)
-                if reply := verdicts.answer(question, ledger.key, lambda op: ledger.write(op, Verdict.ENDED)):
+                question, asker = link.recvfrom(renewals.MOST_BYTES)
+                if question.startswith(renewals.ASK):
+                    reply = self._renew(question)
+                else:
+                    question = question[: verdicts.MOST_BYTES]
+                    reply = verdicts.answer(question, ledger.key, lambda op: ledger.write(op, Verdict.ENDED))
+                if reply:
                     link.sendto(reply, asker)
             except Exception as error:
-                self._say(f"warning: a question for a verdict went unanswered: {error}")
+                self._say(f"warning: a question for a verdict or a lease went unanswered: {error}")
 
     def _watch(self) -> None:
         while True:

@@ -12,6 +12,7 @@ from pathlib import Path
 from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.allocation import allocation_end, labels_here, step_daemon
 from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.node.lease_holding import Guarding
 from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
 from cw_snapshot.coordinator.node.work import Work, Workplace
 from cw_snapshot.coordinator.protocol import deadlines
@@ -95,10 +96,15 @@ class RestoreWork(Work):
         self._log = Path()
         self._table = old_addresses.table_name(order.job)
         self._translated = False
+        self._heard: Facts = {}
+        self._guarding: Guarding | None = None
         self._before: JobRecord | None = None
         """The record of the incarnation that was here before, once it has been replaced."""
         self._memory_before = self._container_memory()
         self.pause_limit = place.settings.max_pause.total_seconds()
+
+    def hear(self, facts: Facts) -> None:
+        self._heard |= facts
 
     def do(self, phase: Phase) -> Facts:
         if phase not in (Phase.GO, Phase.COMPLETE) and not self._order.plan_only:
@@ -201,6 +207,11 @@ class RestoreWork(Work):
     def _skeleton(self) -> Facts:
         node, _ = self._restoring
         node.skeleton()
+        if "lease" in self._heard:
+            assert node.launched is not None
+            self._guarding = Guarding(
+                self._heard, self._store, self._order.tree, node.launched.init, self._log
+            )
         self.stopped_since = time.monotonic()
         return {}
 
@@ -218,6 +229,8 @@ class RestoreWork(Work):
             node.sinks(), threads=self._settings.threads, progress=progress, head_start=self._head_start
         )
         node.fill()
+        if self._guarding:
+            self._guarding.confirm()
         self.stopped_since = time.monotonic()  # time spent pouring does not count
         return {"poured_bytes": poured}
 

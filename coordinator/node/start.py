@@ -7,6 +7,7 @@ import os
 import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from itertools import pairwise
 from pathlib import Path
 
@@ -46,6 +47,8 @@ class StartRequest:
     """The job's stdin; for local jobs only."""
     pass_env: Sequence[str] = ()
     """Names or patterns of variables that it inherits although they may open the store."""
+    lease: timedelta | None = None
+    """The term of its lease; for jobs on nodes of a cluster only."""
 
 
 def is_torchrun(command: Sequence[str]) -> bool:

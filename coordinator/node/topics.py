@@ -9,6 +9,8 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
 _TOPICS: dict[str, str] = {
+    "guard": "lease_holding:guard",
+    "lease": "lease_witness:answer",
     "trees": "census:trees",
 }
 """MODULE:FUNCTION in this package. It takes the node's name, its settings and the question, runs in one of

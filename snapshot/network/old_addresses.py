@@ -17,6 +17,8 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import conntrack, nft
 from cw_snapshot.snapshot.network.route_records import Redirect
 
+EXEMPT = 0x1E
+"""Datagrams with this SO_MARK are never redirected. Common network plugins use higher bits."""
 VIEW_CHAINS = {
     "as_dialled": "filter hook output priority -1",
     "as_sent": "filter hook output priority 1",
@@ -77,6 +79,7 @@ def rules(name: str, leads: Mapping[str, str]) -> str:
         lines.append(f"add table {table}")
         # The priority of destination nat; nft knows its name in prerouting only (nft(8)).
         lines.append(f"add chain {table} output {{ type nat hook output priority -100 ; policy accept ; }}")
+        lines.append(f"add rule {table} output meta l4proto udp meta mark {EXEMPT} return")
         lines += [f"add rule {table} output {port_rule(ip, port)}" for port in single]
         lines += [
             f"add rule {table} output {ip} daddr {old} dnat to {new}"

@@ -1,0 +1,186 @@
+"""The guard of one tree's lease, a program of its own. It reads its order from stdin, and prints `ready` or
+why it can't guard.
+
+It never kills anything. It traces cw-init with PTRACE_O_EXITKILL, so the kernel ends the tree when the guard
+dies (ptrace(2)); and a kernel timer sends the guard SIGKILL at the deadline. A timer or F_SETSIG can't aim at
+cw-init itself: the init of a pid namespace ignores their SIGKILL (kernel/signal.c, sig_task_ignored).
+
+Import little, and all of it here: a restore waits for our start, and an upgrade replaces our files.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import mmap
+import os
+import select
+import signal
+import socket
+import struct
+import sys
+import threading
+import time
+from contextlib import suppress
+from typing import Any
+
+from cw_snapshot.coordinator.protocol import renewals
+from cw_snapshot.coordinator.protocol.lease_rules import Lease
+from cw_snapshot.coordinator.protocol.renewals import Renewal, now
+
+_PTRACE_CONT, _PTRACE_SEIZE, _PTRACE_O_EXITKILL = 7, 0x4206, 1 << 20
+_PR_SET_NAME, _TIMER_ABSTIME, _SIGEV_SIGNAL = 15, 1, 0
+_ROUNDS_A_TERM, _LONGEST_ROUND, _FIRST_ROUNDS = 10, 1.0, 0.1
+_RESOLVE_SECONDS = 10
+_DEADLINE = struct.Struct("d")
+_libc = ctypes.CDLL("librt.so.1", use_errno=True)  # has timer_create before glibc 2.34, and leads to libc
+
+
+def _call(name: str, *arguments: Any) -> None:
+    if getattr(_libc, name)(*(ctypes.c_long(a) if isinstance(a, int) else a for a in arguments)) == -1:
+        raise OSError(f"{name}: {os.strerror(ctypes.get_errno())}")
+
+
+class _Fuse:
+    """Kills this process at a time of CLOCK_BOOTTIME, even if it is stopped (timer_create(2))."""
+
+    def __init__(self) -> None:
+        self._timer = ctypes.c_void_p()
+        event = struct.pack("Pii48x", 0, signal.SIGKILL, _SIGEV_SIGNAL)
+        _call("timer_create", time.CLOCK_BOOTTIME, event, ctypes.byref(self._timer))
+
+    def set(self, deadline: float) -> None:
+        when = struct.pack("4l", 0, 0, *divmod(int(deadline * 1e9), 10**9))
+        _call("timer_settime", self._timer, _TIMER_ABSTIME, when, None)
+
+
+class _Renewer:
+    def __init__(self, lease: Lease, tree: int, node: str, mark: int) -> None:
+        self._lease, self._mark = lease, mark
+        self._request = Renewal(lease.job, lease.serial, os.urandom(8).hex(), tree, node, "", 0)
+        self._links: dict[str, tuple[socket.socket, Any]] = {}
+        self._due = 0.0
+        self.granted: dict[str, float] = {}
+        for witness in lease.witnesses:
+            threading.Thread(target=self._resolve, args=(witness,), daemon=True).start()
+
+    def _resolve(self, witness: str) -> None:
+        """In a thread for each witness: the name of a dead one may take long, or come back elsewhere."""
+        host, _, port = self._lease.witnesses[witness].rpartition(":")
+        while True:
+            if witness not in self.granted or now() - self.granted[witness] > _RESOLVE_SECONDS:
+                with suppress(OSError):
+                    name = host.strip("[]").encode()
+                    family, *_, address = socket.getaddrinfo(name, port, type=socket.SOCK_DGRAM)[0]
+                    link = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+                    link.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self._mark)
+                    self._links[witness] = link, address
+            time.sleep(_RESOLVE_SECONDS)
+
+    def step(self, interval: float, wake: int) -> float:
+        """Ask if that is due, and wait for an answer or until `wake` is readable. Returns the deadline."""
+        lease, links = self._lease, dict(self._links)
+        if now() >= self._due:
+            self._due = now() + interval
+            for witness, (link, address) in links.items():
+                request = self._request._replace(witness=witness, sent=now())
+                with suppress(OSError):
+                    link.sendto(request.signed(renewals.ASK, lease.key), address)
+        _readable([wake, *(link.fileno() for link, _ in links.values())], self._due - now())
+        for link, _ in links.values():
+            with suppress(OSError):
+                grant = renewals.checked(link.recv(renewals.MOST_BYTES), renewals.GRANT, lambda _: lease.key)
+                if grant and grant.guard == self._request.guard:
+                    self.granted[grant.witness] = max(grant.sent, self.granted.get(grant.witness, 0))
+        return lease.deadline(self.granted)
+
+
+def _readable(fds: list[int], seconds: float = 0) -> bool:
+    poll = select.poll()
+    for fd in fds:
+        poll.register(fd, select.POLLIN)
+    return bool(poll.poll(max(0, seconds) * 1000))
+
+
+def _has_ended(init: int) -> bool:
+    """Also resumes it: a tracee stops at each signal that it has not blocked."""
+    pid, status = os.waitpid(init, os.WNOHANG)
+    if pid and os.WIFSTOPPED(status):
+        passed = 0 if os.WSTOPSIG(status) == signal.SIGSTOP else os.WSTOPSIG(status)
+        with suppress(OSError):
+            _call("ptrace", _PTRACE_CONT, init, 0, passed)
+        return False
+    return bool(pid)
+
+
+def _say(text: str) -> None:
+    """Our only words to the caller, which may have died."""
+    with suppress(OSError):
+        os.write(1, text.encode())
+    null = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null, 1)
+    os.dup2(null, 2)
+
+
+def _guard(lease: Lease, order: dict[str, Any], shared: mmap.mmap) -> None:
+    """Returns when the tree has ended, or before we are tied to it."""
+    renewer, fuse = _Renewer(lease, order["tree"], order["node"], order["mark"]), _Fuse()
+    init, pidfd, give_up = order["init"], order["pidfd"], now() + order["patience"]
+    while True:
+        deadline = renewer.step(_FIRST_ROUNDS, pidfd)
+        if _readable([pidfd]):
+            return _say("the tree has ended")
+        if deadline > now() + lease.term / 2:
+            break
+        if now() > give_up:
+            silent = [f"{w} (UDP {at})" for w, at in lease.witnesses.items() if w not in renewer.granted]
+            return _say(f"no grant from {', '.join(silent) or 'a majority in time'}")
+    fuse.set(deadline)
+    try:
+        _call("ptrace", _PTRACE_SEIZE, init, 0, _PTRACE_O_EXITKILL)
+    except OSError as error:
+        return _say(f"cw-init (pid {init}) can't be traced: {error}")
+    shared[:] = _DEADLINE.pack(deadline)
+    _say("ready")
+    while not _has_ended(init):
+        deadline = renewer.step(min(lease.term / _ROUNDS_A_TERM, _LONGEST_ROUND), pidfd)
+        fuse.set(deadline)
+        shared[:] = _DEADLINE.pack(deadline)
+    return None
+
+
+def _report(lease: Lease, order: dict[str, Any], shared: mmap.mmap) -> None:
+    """The guard can't say why it died, so its parent does."""
+    _say("")
+    status = os.waitstatus_to_exitcode(os.wait()[1])
+    (deadline,) = _DEADLINE.unpack(shared)
+    if not (status and deadline):
+        return
+    if now() >= deadline:
+        witnesses = ", ".join(lease.witnesses)
+        why = f"its lease ran out: for {lease.term:g} s, no majority of {witnesses} renewed it"
+    else:
+        why = f"the guard of its lease died ({f'signal {-status}' if status < 0 else f'status {status}'})"
+    line = f"cw-snapshot: tree {order['tree']} of job {lease.job} was killed on {order['node']}: {why}\n"
+    os.write(order["log"], line.encode())
+
+
+def main() -> None:
+    order = json.load(sys.stdin)
+    lease = Lease(**order["lease"])
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)  # a scheduler's notice must leave the job its grace time
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    _call("prctl", _PR_SET_NAME, b"cw-lease", 0, 0, 0)
+    with suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, 0, -20)
+    with suppress(OSError):
+        os.write(os.open("/proc/self/oom_score_adj", os.O_WRONLY), b"-1000")
+    if not os.fork():  # so that our caller has no child to wait for
+        shared = mmap.mmap(-1, _DEADLINE.size)
+        (_report if os.fork() else _guard)(lease, order, shared)
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,147 @@
+"""An agent as a witness of leases: it keeps their books, and answers guards and coordinators."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from functools import cache
+from pathlib import Path
+
+from cw_snapshot.coordinator.protocol import renewals
+from cw_snapshot.coordinator.protocol.lease_rules import LONGEST_TERM, Book, Holder, Lease
+from cw_snapshot.coordinator.protocol.links import Facts
+from cw_snapshot.coordinator.records.jobs import check_identity
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import StateDamagedError, make_private, read_json, write_json
+
+_SCHEMA = "cw-snapshot/lease-book/1"
+_FORGET_SECONDS = 7 * 86400
+
+
+@dataclass(slots=True)
+class _Job:
+    book: Book
+    since: float
+    """When we read the book or first heard of the job. We may have made any grant just before."""
+    admitted: dict[int, float] = field(default_factory=dict)
+    granted: dict[str, float] = field(default_factory=dict)
+    sent: dict[str, float] = field(default_factory=dict)
+
+    @property
+    def silence(self) -> dict[str, float]:
+        now = renewals.now()
+        return {guard: now - self.granted.get(guard, self.since) for guard in self.book.holders}
+
+
+class Witness:
+    """Thread-safe."""
+
+    def __init__(self, node: str, state_dir: Path) -> None:
+        self._node = node
+        self._folder = state_dir / "leases"
+        self._lock = threading.Lock()
+        self._jobs: dict[str, _Job] = {}
+        self._swept = renewals.now()
+        for path in self._folder.glob("*.json"):
+            try:
+                self._find(path.stem)
+            except StateDamagedError as error:
+                logging.getLogger(__name__).warning("warning: %s", error.message)
+
+    def renew(self, datagram: bytes) -> bytes | None:
+        """The grant for a guard's request, if it gets one."""
+        with self._lock:
+            asked = renewals.checked(datagram, renewals.ASK, self._key)
+            if asked is None or asked.witness != self._node:
+                return None
+            job = self._jobs[asked.job]
+            book = job.book.grant(asked.serial, asked.guard, asked.tree, asked.node)
+            if book is None or asked.sent <= job.sent.get(asked.guard, 0):  # a replay is no sign of life
+                return None
+            self._keep(asked.job, job, book)
+            job.granted[asked.guard], job.sent[asked.guard] = renewals.now(), asked.sent
+            self._sweep()
+            return asked.signed(renewals.GRANT, book.leases[-1].key)
+
+    def answer(self, question: Facts) -> Facts:
+        """The book of `job`, after one of: `admit` (a lease, with `gone`), `fence` or `withdraw` (a serial),
+        `void`. With each guard's `silence`, and the `ages` of the leases, in seconds."""
+        name = check_identity("job id", question["job"])
+        with self._lock:
+            self._sweep()
+            job = self._find(name)
+            book = job.book
+            if "admit" in question:
+                lease = Lease(**question["admit"])
+                book = book.admit(lease, set(question["gone"]), job.silence) or book
+                job.admitted.setdefault(lease.serial, renewals.now())
+            elif "fence" in question:
+                book = book.fence(question["fence"])
+            elif "withdraw" in question:
+                book = book.withdraw(question["withdraw"])
+            elif "void" in question and book.leases:
+                book = replace(book, void=True)
+            self._keep(name, job, book)
+            ages = [renewals.now() - job.admitted.get(lease.serial, job.since) for lease in book.leases]
+            return {"book": asdict(book), "silence": job.silence, "ages": ages}
+
+    def _key(self, name: str) -> str | None:
+        lease = self._jobs[name].book.current if name in self._jobs else None
+        return lease.key if lease else None
+
+    def _path(self, name: str) -> Path:
+        return self._folder / f"{name}.json"
+
+    def _find(self, name: str) -> _Job:
+        """:raises StateDamagedError: a witness that can't read its promises must not testify."""
+        if name not in self._jobs and (document := read_json(self._path(name))) is not None:
+            try:
+                if document["schema"] != _SCHEMA:
+                    raise StateDamagedError(path=self._path(name), why=f"its schema is not {_SCHEMA}")
+                self._jobs[name] = _Job(book_of(document), renewals.now())
+            except (KeyError, TypeError, AttributeError) as error:
+                raise StateDamagedError(path=self._path(name), why=repr(error)) from error
+        return self._jobs.get(name) or _Job(Book(), renewals.now())
+
+    def _keep(self, name: str, job: _Job, book: Book) -> None:
+        if book != job.book:
+            make_private(self._folder)
+            write_json(self._path(name), {"schema": _SCHEMA, **asdict(book)})
+            job.book, self._jobs[name] = book, job
+
+    def _sweep(self) -> None:
+        """Forget jobs that have long been silent. A wrong date alone never hits one that renews."""
+        if renewals.now() - self._swept < 2 * LONGEST_TERM:
+            return
+        before, self._swept = self._swept, renewals.now()
+        for name, job in list(self._jobs.items()):
+            with suppress(OSError):
+                if any(at > before for at in (*job.granted.values(), *job.admitted.values())):
+                    os.utime(self._path(name))
+                elif time.time() - self._path(name).stat().st_mtime > _FORGET_SECONDS:
+                    self._path(name).unlink()
+                    del self._jobs[name]
+
+
+def book_of(document: Facts) -> Book:
+    return Book(
+        tuple(Lease(**lease) for lease in document["leases"]),
+        {guard: Holder(**holder) for guard, holder in document["holders"].items()},
+        document["fenced"],
+        document["void"],
+    )
+
+
+@cache
+def witness_of(node: str, state_dir: Path) -> Witness:
+    """The agent's witness. It makes the first call before it starts any threads."""
+    return Witness(node, state_dir)
+
+
+def answer(node: str, settings: Settings, question: Facts) -> Facts:
+    """See :meth:`Witness.answer`."""
+    return witness_of(node, settings.state_dir).answer(question)

@@ -1,0 +1,127 @@
+"""The decisions of a lease's guards and witnesses. Times are seconds on the deciding machine's own clock.
+
+Invariant: once a majority of a lease's witnesses has stopped renewing it, none of its guarded trees lives
+longer than the largest :meth:`Book.left` that they report.
+
+A guard's deadline is one term after it *sent* a request that a majority granted. Two majorities share a
+witness. That one counts from when it *received* the request, or from its own restart; both are later.
+
+A witness renews only a job's newest lease, and admits a newer one only when each guard that it has ever
+renewed has run out or is known to be gone. So the trees of two leases never run at the same time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+
+SHORTEST_TERM, LONGEST_TERM = 2.0, 3600.0
+DRIFT = 1.01
+"""How much faster one clock may run than another. NTP slews by at most 0.05 % (adjtimex(2))."""
+DYING = 0.25
+"""For the kernel to pass SIGKILL from the guard to cw-init and on to the tree."""
+_KEPT = 4
+
+
+def majority(witnesses: Collection[str]) -> int:
+    return len(witnesses) // 2 + 1
+
+
+@dataclass(frozen=True, slots=True)
+class Lease:
+    """The right of one start or restore of a job to run."""
+
+    job: str
+    serial: int
+    """Names and orders a job's leases. Incarnation numbers can't: they repeat."""
+    incarnation: int
+    started: str
+    trees: int
+    term: float
+    witnesses: dict[str, str]
+    """HOST:PORT by node. Fixed for the life of the lease."""
+    key: str = field(repr=False)
+    complete: bool = False
+    """No tree runs without a guard."""
+
+    def deadline(self, granted: Mapping[str, float]) -> float:
+        """When a guard must end its tree.
+
+        :param granted: for each witness, when the guard sent the newest request that it granted.
+        """
+        times = sorted((granted.get(witness, -math.inf) for witness in self.witnesses), reverse=True)
+        return times[majority(self.witnesses) - 1] + self.term
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """A guard, as a witness knows it. A tree has two while it moves."""
+
+    serial: int
+    tree: int
+    node: str
+    term: float
+
+
+def remaining(term: float, silence: float) -> float:
+    """How long a tree may still live after so many seconds without a grant."""
+    return max(0.0, term * DRIFT + DYING - silence)
+
+
+@dataclass(frozen=True, slots=True)
+class Book:
+    """What a witness keeps of a job. A changed book must be durable before the witness answers.
+
+    `silence` is the time since each guard's last grant, or since the witness started if that is shorter.
+    """
+
+    leases: tuple[Lease, ...] = ()
+    """Oldest first."""
+    holders: Mapping[str, Holder] = field(default_factory=dict)
+    fenced: int = 0
+    """No lease up to this serial is renewed."""
+    void: bool = False
+    """The job has since begun again without a lease, so these prove nothing about it."""
+
+    def left(self, silence: Mapping[str, float]) -> dict[str, float]:
+        return {guard: remaining(holder.term, silence[guard]) for guard, holder in self.holders.items()}
+
+    @property
+    def current(self) -> Lease | None:
+        """The lease that is renewed."""
+        return self.leases[-1] if self.leases and self.leases[-1].serial > self.fenced else None
+
+    def admit(self, lease: Lease, gone: Collection[str], silence: Mapping[str, float]) -> Book | None:
+        """Make a lease the current one; None if that is refused.
+
+        :param gone: guards whose trees are known to have ended.
+        """
+        if (current := self.current) and current.key == lease.key:
+            return replace(
+                self, leases=(*self.leases[:-1], current if current.complete else lease), void=False
+            )
+        if lease.serial <= max([self.fenced, *(known.serial for known in self.leases)]):
+            return None
+        if any(left and guard not in gone for guard, left in self.left(silence).items()):
+            return None
+        return Book((*self.leases, lease)[-_KEPT:], {}, self.fenced)
+
+    def grant(self, serial: int, guard: str, tree: int, node: str) -> Book | None:
+        """Renew; None if that is refused."""
+        if (lease := self.current) is None or lease.serial != serial:
+            return None
+        if guard in self.holders:
+            return self
+        return replace(self, holders={**self.holders, guard: Holder(serial, tree, node, lease.term)})
+
+    def fence(self, serial: int) -> Book:
+        return replace(self, fenced=max(self.fenced, serial))
+
+    def withdraw(self, serial: int) -> Book:
+        """Forget a lease under which no tree runs or ever will."""
+        return replace(
+            self,
+            leases=tuple(lease for lease in self.leases if lease.serial != serial),
+            holders={guard: holder for guard, holder in self.holders.items() if holder.serial != serial},
+        )

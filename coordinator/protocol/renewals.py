@@ -1,0 +1,48 @@
+"""The UDP datagrams between a lease's guards and witnesses (docs/internals/leases.md)."""
+
+from __future__ import annotations
+
+import hmac
+import json
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+ASK, GRANT = b"cw-lease-1?", b"cw-lease-1!"
+MOST_BYTES = 1200
+_SIGNATURE_BYTES = 32
+
+
+def now() -> float:
+    """Seconds on a clock that nobody sets, and that goes on while the machine is suspended."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+class Renewal(NamedTuple):
+    """A guard's request. The grant repeats it, so it is of no use to another guard or at a later time."""
+
+    job: str
+    serial: int
+    guard: str
+    tree: int
+    node: str
+    witness: str
+    sent: float
+    """On the guard's clock."""
+
+    def signed(self, kind: bytes, key: str) -> bytes:
+        text = kind + json.dumps(self).encode()
+        return text + hmac.digest(bytes.fromhex(key), text, "sha256")
+
+
+def checked(datagram: bytes, kind: bytes, key_of: Callable[[str], str | None]) -> Renewal | None:
+    """None for anything but a properly signed datagram of that kind.
+
+    :param key_of: the key of a job's lease. Gets untrusted names.
+    """
+    try:
+        renewal = Renewal(*json.loads(datagram[len(kind) : -_SIGNATURE_BYTES]))
+        key = key_of(str(renewal.job))
+        return renewal if key and hmac.compare_digest(datagram, renewal.signed(kind, key)) else None
+    except (ValueError, TypeError, RecursionError):
+        return None
