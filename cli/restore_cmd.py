@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -138,6 +139,7 @@ def _print_report(report: RestoreReport) -> None:
 @click.option(
     "--into", metavar="CONTAINER|PID", help="Restore into this running container, or NAMESPACE/POD."
 )
+@click.option("--no-lease", is_flag=True, help="Restore a job that had a lease without one.")
 @click.argument("snapshot", metavar="SNAP")
 def restore_command(
     context: Context,
@@ -146,6 +148,7 @@ def restore_command(
     nodes: list[str] | None,
     assume_dead: tuple[str, ...],
     into: str | None,
+    no_lease: bool,
     snapshot: str,
 ) -> None:
     """Resume a job from SNAP at exactly the same step.
@@ -171,7 +174,10 @@ def restore_command(
     ref = repository.find(snapshot)
     if ref in bad_snapshots(repository, ref.job):
         note(f"warning: {ref.snapshot} is marked as damaged; `cw-snapshot verify` shows what is wrong")
-    request = RestoreRequest(ref, policy, folder, assume_dead, [] if into is None else [named_target(into)])
+    targets = [] if into is None else [named_target(into)]
+    request = RestoreRequest(
+        ref, policy, folder, assume_dead, targets, lease=timedelta() if no_lease else None
+    )
     site = site_on(nodes, store, context.settings)
     with Display() as display:
         report = restore(request, site, repository, display, plan_only=plan)

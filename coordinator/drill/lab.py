@@ -6,6 +6,7 @@ import json
 import secrets
 import subprocess
 import sys
+from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.coordinator.drill.isolation import empty_folders
@@ -86,7 +87,7 @@ def restore_anyhow(commit: Commit, site: Site, repository: Repository, progress:
     changed: list[str] = []
     for files in (FilePolicy.REWIND, FilePolicy.KEEP):
         try:
-            restore(RestoreRequest(commit.ref, files), site, repository, progress)
+            restore(RestoreRequest(commit.ref, files, lease=timedelta()), site, repository, progress)
             break
         except CwError as error:
             if files is FilePolicy.KEEP or error.code != "files-differ":

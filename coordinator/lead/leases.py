@@ -1,4 +1,4 @@
-"""Giving a job a lease, and proving with it that trees on silent nodes are dead (docs/internals/leases.md)."""
+"""Giving a job a lease, and proving that trees on silent nodes are dead (docs/internals/leases.md)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ _Heard = Mapping[str, Testimony]
 class TooFewWitnessesError(CwError):
     """A lease needs at least 3 witnesses, or one dead node would end the job; the cluster has {witnesses}.
 
-    Fix: add nodes to the cluster file, and to its `witnesses`. A witness needs only an agent.
+    Fix: add nodes to the cluster file, and to its `witnesses`. A witness needs only an agent. A snapshot
+    can do without: `cw-snapshot restore --no-lease`.
     """
 
     exit_code = ExitCode.REFUSED
@@ -169,7 +170,7 @@ def begin(
 
 
 def withdraw(panel: Panel, lease: Lease) -> None:
-    """Take back a lease under which no tree runs or ever will, as far as the witnesses answer."""
+    """Take back the lease of a failed operation, as far as the witnesses answer."""
     with suppress(NoMajorityError):
         panel.ask(lease.witnesses, {"withdraw": lease.serial})
         panel.linger(_MOMENT)

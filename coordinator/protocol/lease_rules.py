@@ -105,7 +105,7 @@ class Book:
             return None
         if any(left and guard not in gone for guard, left in self.left(silence).items()):
             return None
-        return Book((*self.leases, lease)[-_KEPT:], {}, self.fenced)
+        return Book((lease,) if self.void else (*self.leases, lease)[-_KEPT:], {}, self.fenced)
 
     def grant(self, serial: int, guard: str, tree: int, node: str) -> Book | None:
         """Renew; None if that is refused."""
@@ -119,9 +119,5 @@ class Book:
         return replace(self, fenced=max(self.fenced, serial))
 
     def withdraw(self, serial: int) -> Book:
-        """Forget a lease under which no tree runs or ever will."""
-        return replace(
-            self,
-            leases=tuple(lease for lease in self.leases if lease.serial != serial),
-            holders={guard: holder for guard, holder in self.holders.items() if holder.serial != serial},
-        )
+        """Forget the lease of a failed operation. Its guards still stand in the way of the next one."""
+        return replace(self, leases=tuple(lease for lease in self.leases if lease.serial != serial))

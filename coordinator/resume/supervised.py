@@ -73,7 +73,9 @@ class Supervised(ABC):
 
     def restore(self, ref: SnapshotRef) -> None:
         """Bring it back, or raise and leave nothing behind."""
-        request = RestoreRequest(ref, self.files.policy, self.files.folder, self._given_up)
+        request = RestoreRequest(
+            ref, self.files.policy, self.files.folder, self._given_up, lease=self.request.lease
+        )
         report = restore(request, self._site(running=False), self.repository, Quiet())
         self.log_begin = report.log_begin
         for line in report.notes:

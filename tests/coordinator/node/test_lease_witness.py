@@ -1,0 +1,66 @@
+"""A witness, with a book and a datagram of the first version: guards outlive upgrades."""
+
+from __future__ import annotations
+
+import hmac
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from cw_snapshot.coordinator.node.lease_witness import Witness
+from cw_snapshot.coordinator.protocol import renewals
+from cw_snapshot.coordinator.state import StateDamagedError
+
+
+def signed(text: bytes) -> bytes:
+    return text + hmac.digest(b"\xab\xcd", text, "sha256")
+
+
+REQUEST = signed(b'cw-lease-1?["j", 7, "g", 0, "b", "a", 12.5]')
+GRANT = signed(b'cw-lease-1!["j", 7, "g", 0, "b", "a", 12.5]')
+
+
+@pytest.fixture
+def book(tmp_path: Path) -> Path:
+    (tmp_path / "leases").mkdir()
+    return Path(shutil.copy(Path(__file__).parent / "golden/lease-book-1.json", tmp_path / "leases/j.json"))
+
+
+def test_a_request_is_granted_once_by_its_witness_until_the_fence(book: Path, tmp_path: Path) -> None:
+    assert Witness("c", tmp_path).renew(REQUEST) is None
+    witness = Witness("a", tmp_path)
+    assert [witness.renew(datagram) for datagram in (GRANT, REQUEST, REQUEST)] == [None, GRANT, None]
+    witness.answer({"job": "j", "fence": 7})
+    assert Witness("a", tmp_path).renew(REQUEST) is None
+
+
+@pytest.mark.parametrize("text", ["{", "[]", '{"schema": "cw-snapshot/lease-book/1"}'])
+def test_a_damaged_book_is_no_evidence(book: Path, tmp_path: Path, text: str) -> None:
+    book.write_text(text)
+    witness = Witness("a", tmp_path)
+    with pytest.raises(StateDamagedError):
+        witness.answer({"job": "j", "fence": 7})
+
+
+@pytest.mark.parametrize("renews", [True, False])
+def test_only_silent_jobs_are_forgotten(
+    book: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renews: bool
+) -> None:
+    os.utime(book, (0, 0))
+    witness, later = Witness("a", tmp_path), renewals.now() + 86400
+    monkeypatch.setattr(renewals, "now", lambda: later)
+    if renews:
+        witness.renew(REQUEST)
+    witness.answer({"job": "other"})
+    assert book.exists() == renews
+
+
+@settings(derandomize=True, deadline=None, max_examples=200)
+@given(st.integers(0, len(REQUEST)), st.integers(0, 9), st.binary(max_size=9) | st.just(b"[" * 1100))
+def test_no_changed_datagram_passes(at: int, length: int, instead: bytes) -> None:
+    datagram = REQUEST[:at] + instead + REQUEST[at + length :]
+    assert bool(renewals.checked(datagram, renewals.ASK, {"j": "abcd"}.get)) == (datagram == REQUEST)

@@ -1,0 +1,175 @@
+"""Leases on real agents, with cables that are cut and mended."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.coordinator.lead import leases
+from cw_snapshot.coordinator.lead.cluster import Cluster as Agents
+from cw_snapshot.coordinator.lead.witnesses import NoMajorityError, panel_of
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator.records.jobs import JobState, JobView, tree_store
+from cw_snapshot.coordinator.state import exclusive
+from cw_snapshot.errors import CwError
+from cw_snapshot.lab import agents, namespaces
+from cw_snapshot.snapshot.kernel import procfs
+from tests.engine import Engine, alive, eventually
+from tests.lab.cluster import Cluster
+from tests.lab.conftest import MakeLab
+
+pytestmark = pytest.mark.lab
+TERM, LONG = timedelta(seconds=15), timedelta(minutes=10)
+
+
+class Leased(Cluster):
+    """Three nodes, all of them witnesses."""
+
+    @property
+    def agents(self) -> Agents:
+        return Agents.load(self.lab.cluster_file)
+
+    @property
+    def record(self) -> ClusterJob:
+        found = self.engine.store.cluster.find("train")
+        assert found
+        return found
+
+    @property
+    def standing(self) -> leases.Standing:
+        found: leases.Standing = eventually("they know it", lambda: leases.standing("train", self.agents))
+        return found
+
+    def run(self, *options: str) -> None:
+        self.engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", *options, "--", "sleep", "1000")
+
+    def arm(self, term: timedelta) -> None:
+        leases.arm(self.engine.store.cluster, self.record, self.agents, term)
+
+    def state(self, node: str) -> Path:
+        return self.lab.folder / "nodes" / node
+
+    def tree(self, node: str, tree: int) -> JobView:
+        return tree_store(self.state(node), tree).find("train")
+
+    def guard(self, node: str, tree: int) -> int:
+        pid = int(procfs.status(self.tree(node, tree).record.init)["TracerPid"])
+        assert pid, "it has no guard"
+        return pid
+
+    def wait_lost(self, node: str, tree: int, why: str) -> None:
+        eventually("it is lost", lambda: self.tree(node, tree).state is JobState.LOST, 60)
+        eventually("its log says why", lambda: why in Path(self.tree(node, tree).record.log).read_text())
+
+    def kill_agent(self, node: str) -> None:
+        pid = int((self.state(node) / "agent.pid").read_text())
+        os.kill(pid, signal.SIGKILL)
+        eventually("it is dead", lambda: not alive(pid))
+
+
+@pytest.fixture
+def job(engine: Engine, make_lab: MakeLab) -> Leased:
+    return Leased(engine, make_lab(nodes=3, nics=1), ())
+
+
+def test_only_the_node_that_is_cut_off_kills_its_tree(job: Leased) -> None:
+    job.run()
+    job.take()  # older than the lease
+    with exclusive(tree_store(job.state("n2"), 1).lock_path("train"), "train"), pytest.raises(CwError):
+        job.arm(TERM)
+    assert not job.standing.left and not job.record.lease
+    job.arm(TERM)
+    os.kill(job.tree("n2", 1).record.root_pid, signal.SIGSTOP)  # as if parked
+    job.lab.isolate("n2")
+    job.wait_lost("n2", 1, "its lease ran out")
+    eventually("the witnesses agree", lambda: job.standing.left[1] == 0)
+    assert job.tree("n1", 0).runs and job.standing.left[0]
+    other_list = replace(job.agents, witnesses={"n3": job.agents.nodes["n3"]})
+    fenced = leases.fence("train", 0, other_list)
+    assert (fenced.left[1], fenced.silent_witnesses) == (0, ["n2"])
+    os.kill(job.guard("n1", 0), signal.SIGKILL)
+    job.wait_lost("n1", 0, "tree 0 of job train was killed on n1")
+    job.restore("latest:train", "n1,n3", "--assume-dead", "n2")
+    job.lab.rejoin("n2")
+    assert job.guard("n1", 0) and job.guard("n3", 1)
+    assert (job.standing.incarnation, job.standing.nodes) == (1, {0: "n1", 1: "n3"})
+    job.assert_empty("n2")
+
+    def has_learned() -> bool:
+        job.arm(TERM)
+        return '"incarnation": 1' in (job.state("n2") / "leases/train.json").read_text()
+
+    eventually("the witness that was away knows the new lease", has_learned)
+
+
+def test_a_lease_follows_a_move_and_ends_with_its_job(job: Leased) -> None:
+    job.run("--lease", "10m")
+    shown = [job.migrate("n2", "n3"), job.take(), job.engine.ok("ps", "--json").json]
+    assert job.guard("n3", 1)
+    job.assert_empty("n2")
+    key = json.loads((job.state("n3") / "trees/1/jobs/train/lease.json").read_text())["lease"]["key"]
+    assert key not in json.dumps(shown)
+    files = [path for top in (job.engine.folder, job.lab.folder) for path in top.rglob("*") if path.is_file()]
+    holding = [path for path in files if path.name != "lease.json" and path.parent.name != "leases"]
+    assert not [path for path in holding if key.encode() in _bytes(path)]
+    with panel_of("train", job.agents) as panel, pytest.raises(leases.LeaseHeldError):
+        leases.begin(panel, job.record, LONG, restore="rival", dead=["n1", "n3"])
+    for options in (("--lease", "9m"), ()):
+        job.engine.ok("stop", "train")
+        job.assert_empty("n1", "n2", "n3")
+        job.engine.store.cluster.put_back("train", None)  # as on another machine
+        job.run(*options)
+        if options:
+            assert (job.standing.incarnation, job.standing.term) == (0, timedelta(minutes=9))
+    assert leases.standing("train", job.agents) is None
+
+
+def _bytes(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
+
+
+@pytest.mark.slow
+def test_guards_need_no_agent_and_hold_when_stopped_or_fenced(job: Leased) -> None:
+    job.run("--lease", "15s")
+    os.kill(job.tree("n1", 0).record.init, signal.SIGSTOP)
+    job.kill_agent("n3")
+    agents.start_missing(job.lab.plan, job.lab.folder)
+    job.kill_agent("n1")
+    os.kill(job.guard("n2", 1), signal.SIGSTOP)
+    job.wait_lost("n2", 1, "its lease ran out")
+    time.sleep(3)
+    assert job.tree("n1", 0).runs
+    time.sleep(leases.fence("train", 0, job.agents).left[0])
+    assert job.tree("n1", 0).state is JobState.LOST
+    job.kill_agent("n2")
+    assert leases.standing("train", job.agents) is None
+    with pytest.raises(NoMajorityError):
+        leases.fence("train", 0, job.agents)
+
+
+@pytest.mark.slow
+def test_a_restore_without_grants_leaves_nothing_and_can_be_repeated(job: Leased) -> None:
+    job.run("--lease", "10m")
+    job.take("--stop")
+    nft = [*namespaces.entering(job.lab.node("n3").namespace), "nft"]
+    chain = "chain out { type filter hook output priority 0; meta l4proto udp drop; }"
+    namespaces.run([*nft, f"table ip firewall {{ {chain}; }}"])
+    assert "no grant from n1" in job.engine.run("restore", "latest:train", "--nodes", "n1,n3").err
+    namespaces.run([*nft, "delete table ip firewall"])
+    job.assert_empty("n1", "n2", "n3")
+    assert job.standing.incarnation == 0
+    job.engine.store.cluster.put_back("train", None)  # the snapshot knows the term
+    assert job.restore("latest:train", "n1,n3")["incarnation"] == job.standing.incarnation == 1
+    job.engine.ok("stop", "train")
+    job.restore("latest:train", "n1,n3", "--no-lease")
+    assert leases.standing("train", job.agents) is None and "cw-lease" not in job.jobs().values()
