@@ -51,6 +51,8 @@ def read_yaml(text: str) -> tuple[yaml.Node | None, Any]:
         raise YamlError([(mark.line + 1 if mark else None, (), _told(error))]) from error
     except (RecursionError, ValueError) as error:
         raise YamlError([(None, (), str(error))]) from error
+    except (LookupError, AttributeError, TypeError) as error:  # PyYAML's, for `!!bool x` and the like
+        raise YamlError([(None, (), "a value does not fit its `!!` tag")]) from error
     if repeated:
         raise YamlError(repeated)
     return root, value
