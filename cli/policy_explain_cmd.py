@@ -28,15 +28,51 @@ if TYPE_CHECKING:
     metavar="FILE",
     help="Also plot the cost of each interval, as png, svg or pdf. Needs matplotlib.",
 )
-@click.argument("file", type=GivenPath())
-def explain_command(context: Context, only: str | None, picture: Path | None, file: Path) -> None:
+@click.option("--goodput", is_flag=True, help="Simulate what failures cost a fleet instead.")
+@click.option(
+    "--example",
+    type=click.Choice(["fleet", "hourly", "gold", "silver"]),
+    help="With --goodput: built-in inputs (fleet). The others reproduce published comparisons.",
+)
+@click.option("--print-inputs", is_flag=True, help="With --goodput: print the inputs as a file to edit.")
+@click.argument("file", type=GivenPath(), required=False)
+def explain_command(
+    context: Context,
+    *,
+    only: str | None,
+    picture: Path | None,
+    goodput: bool,
+    example: str | None,
+    print_inputs: bool,
+    file: Path | None,
+) -> None:
     """Show each running job's policy, its next ten runs, the interval that `optimal` chose and why, and which
     snapshots retention would keep or delete now.
 
     With `optimal`, also shows when the job's own checkpoints would cost less than snapshots.
 
     Changes nothing and needs no runner.
+
+    With --goodput, shows whether snapshots, migration, the job's own checkpoints or a mix lose least. FILE
+    is then optional and holds the inputs (docs/goodput.md). That needs no root, policy or repository.
     """
+    if goodput:
+        from cw_snapshot.cli.goodput_output import explain_goodput
+
+        if only is not None or picture is not None:
+            raise UsageError(what="--goodput can't be combined with --job or --plot")
+        if file and example:
+            raise UsageError(what=f"give FILE or --example, not both; FILE can say `example: {example}`")
+        explain_goodput(context, file, example or "fleet", print_inputs=print_inputs)
+    elif example or print_inputs:
+        raise UsageError(what="--example and --print-inputs need --goodput")
+    elif file is None:
+        raise UsageError(what="give a policy FILE, or --goodput")
+    else:
+        _explain(context, only, picture, file)
+
+
+def _explain(context: Context, only: str | None, picture: Path | None, file: Path) -> None:
     from cw_snapshot.coordinator.allocation import Ends
     from cw_snapshot.coordinator.policy import clocks, explain, finding, memory, reading
     from cw_snapshot.coordinator.policy.runner import runner_works

@@ -1,0 +1,1 @@
+"""What failures cost a fleet, and what helps most: `policy explain --goodput`."""
