@@ -28,6 +28,7 @@ COMMANDS = {
     "take": "take a snapshot of a running job",
     "restore": "restore a job from a snapshot",
     "migrate": "move a node's ranks while the job lives",
+    "recover": "bring a job back after a node has died",
     "status": "list takes, restores and moves",
     "abort": "abort a running take, restore or move",
     "gpu-back": "give a job its GPUs back after a killed take",

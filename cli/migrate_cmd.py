@@ -30,7 +30,7 @@ if TYPE_CHECKING:
         ExitCode.HARMED: "the job waits for a node, or may be harmed; the message says what to do",
     },
 )
-@settings_options("max_pause", "trust")
+@settings_options("max_pause", "trust", "repository")
 @click.option("--from", "sources", type=NodeNames(), multiple=True, metavar="A,B", help="The nodes to leave.")
 @click.option(
     "--to",
@@ -43,6 +43,13 @@ if TYPE_CHECKING:
 @click.option("--interface", metavar="NAME", help="The source's interface for the pages (its first).")
 @click.option("--plan", is_flag=True, help="Only check the nodes and predict the pause.")
 @click.option("--force", is_flag=True, help="Try despite findings about the job, or a long predicted pause.")
+@click.option(
+    "--or-restart", is_flag=True, help="If the move is refused, stop the job with a take and restore it."
+)
+@click.option("--gpu", is_flag=True, help="With --or-restart: the job may use GPUs.")
+@click.option(
+    "--drain", metavar="REASON", help="Afterwards, have the scheduler drain the nodes that were left."
+)
 @click.option("--settle", is_flag=True, help="Finish a move that was interrupted, one way or the other.")
 @click.option(
     "--assume-dead",
@@ -58,6 +65,9 @@ def migrate_command(
     interface: str | None,
     plan: bool,
     force: bool,
+    or_restart: bool,
+    gpu: bool,
+    drain: str | None,
     settle: bool,
     assume_dead: tuple[str, ...],
     job: str,
@@ -66,11 +76,17 @@ def migrate_command(
 
     Memory is copied while the job runs; only what has changed since then is sent in the pause. The other
     ranks keep their processes and connections. No repository is needed.
+
+    With --or-restart or --drain, the job's scheduler is asked for the new nodes and told about the old ones.
     """
+    if (or_restart or drain) and (settle or plan):
+        raise UsageError(what="--or-restart and --drain don't go with --plan or --settle")
+    if gpu and not or_restart:
+        raise UsageError(what="jobs on GPUs can't move alive; --gpu needs --or-restart")
     if settle and (sources or destinations or plan):
         raise UsageError(what="--settle finishes the last move; omit --from, --to and --plan")
     if not settle and assume_dead:
-        raise UsageError(what="--assume-dead needs --settle. Ranks of a dead node can only be restored")
+        raise UsageError(what="--assume-dead needs --settle. Ranks of a dead node need `recover`")
     if not settle and not sources:
         raise UsageError(what="name the node to leave with --from NODE")
     old, new = (NodeNames()([n for names in given for n in names]) or [] for given in (sources, destinations))
@@ -89,8 +105,14 @@ def migrate_command(
     from cw_snapshot.coordinator.node.preflight import MoveRefusedError
 
     site = AgentSite(store, context.settings, [*known.nodes, *new])
+    request = MoveRequest(job, old, new, interface, force)
     with Display() as display:
-        report = migrate(MoveRequest(job, old, new, interface, force), site, display, plan_only=plan)
+        if or_restart or drain:
+            from cw_snapshot.coordinator.recovery.evacuate import Evacuation, evacuate
+
+            report = evacuate(request, Evacuation(or_restart, gpu, drain), site, display)
+        else:
+            report = migrate(request, site, display, plan_only=plan)
     if not force and plan and (bad := refusals(report.findings)):
         raise MoveRefusedError(bad)
     for finding in together(report.findings):
@@ -114,7 +136,8 @@ def _print_plan(report: MoveReport) -> None:
 
 def _print_report(report: MoveReport) -> None:
     paused = "" if report.pause_seconds is None else f"; it paused for {report.pause_seconds:.2f} s"
-    click.echo(f"job {report.job} has moved{paused}")
+    by = f" by way of snapshot {report.snapshot}" if report.snapshot else ""
+    click.echo(f"job {report.job} has moved{by}{paused}")
     for t in report.trees:
         line = f"  tree {t['tree']}: {t['from']} -> {t['to']}"
         if "ahead_bytes" in t:

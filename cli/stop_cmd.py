@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import timedelta
 
 import click
@@ -57,6 +58,9 @@ def _stop(context: Context, job: str, limit: timedelta, assume_dead: tuple[str, 
     if known is not None or (search and not store.knows(job)):
         from cw_snapshot.coordinator.lead.cluster_jobs import end
 
+        if known is not None:
+            with suppress(OSError):  # a full disk must not keep a job running
+                known = store.cluster.note(known, stop_asked=True)
         trees = end(job, known.nodes if known else [], context.cluster(), limit, assume_dead)
         if known is not None:
             store.cluster.note_stop(known)

@@ -35,7 +35,7 @@ from cw_snapshot.coordinator.protocol.wire.orders import to_wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
 from cw_snapshot.coordinator.protocol.wire.service import NCCL_PROTOCOL
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
-from cw_snapshot.coordinator.records.jobs import JobNotFoundError, now_text
+from cw_snapshot.coordinator.records.jobs import JobNotFoundError, JobNotRunningError, now_text
 from cw_snapshot.coordinator.records.operation_records import last_durable
 from cw_snapshot.coordinator.records.operations import new_name
 from cw_snapshot.coordinator.settings import Settings
@@ -232,6 +232,10 @@ class AgentSite(Site):
         where = self._may_run_on(commit, known)
         if term := _lease_term(request, commit, known):
             leases.check(cluster, term)
+        if request.replaces:
+            if known and known.stop_asked:
+                raise JobNotRunningError(job=job, state="it was stopped meanwhile")
+            cluster = cluster.only(cluster.nodes.keys() - request.assume_dead)
         if self.op is None:
             refuse_if_running(job, where, cluster, request.assume_dead)
             yield self._place(request, commit, repository)
@@ -252,7 +256,7 @@ class AgentSite(Site):
                     else:
                         leases.do_without(job, awake.result())
 
-                incarnation = max(commit.incarnation, known.incarnation if known else 0) + 1
+                incarnation = max(one.incarnation for one in (commit, known, request.replaces) if one) + 1
                 landing = replace(
                     self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
                 )
@@ -289,7 +293,7 @@ class AgentSite(Site):
         return nodes
 
     def _place(self, request: RestoreRequest, commit: Commit, repository: Repository) -> Landing:
-        nodes = self.nodes if request.into else choose_nodes(len(commit.nodes), self.nodes)
+        nodes = self.nodes if request.is_placed else choose_nodes(len(commit.nodes), self.nodes)
         self.connect(commit.job, nodes)
         times = commit.summary.get("take", {}).get("node_times", {})
         if any("down" in one for one in times.values()) and not self.knows_nccl(commit.job):
@@ -323,6 +327,8 @@ class AgentSite(Site):
             owner=before.get("owner", ""),
             lease=_lease_term(request, commit, known).total_seconds(),
         )
+        if request.replaces:
+            record = replace(record, labels=request.replaces.labels, ends=request.replaces.ends)
         if request.into:
             record = ClusterJob(**record_in(request.into[0], asdict(record), landing.placement))
         self.store.cluster.save(record)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -149,6 +150,13 @@ def follow(
         return job, dict.fromkeys(range(len(job.nodes)), error)
 
 
+def stays_so(
+    jobs: ClusterJobs, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
+) -> bool:
+    """After :func:`follow`: whether no restore is under way, or has finished since, and all nodes answer."""
+    return not jobs.is_changing(job.id) and follow(jobs, jobs.find(job.id) or job, cluster) == (job, trees)
+
+
 def may_run(jobs: ClusterJobs, job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> bool:
     """Whether every tree of a job runs, as far as its nodes answer.
 
@@ -179,9 +187,17 @@ class StillRuns:
 
     def __call__(self) -> bool:
         if time.monotonic() - self._asked > _ASK.total_seconds():
-            self._ran = may_run(self.jobs, self.job, self.cluster, lambda _: None)
+            self._ran = self._ask()
             self._asked = time.monotonic()
         return self._ran
+
+    def _ask(self) -> bool:
+        """A job that is being recovered, or may be, still counts."""
+        with suppress(CwError):
+            job, trees = follow(self.jobs, self.jobs.find(self.job.id) or self.job, self.cluster)
+            if any(not isinstance(t, CwError) and t.state != wire.JobFacts.RUNNING for t in trees.values()):
+                return not stays_so(self.jobs, job, trees, self.cluster)
+        return True
 
 
 def end(

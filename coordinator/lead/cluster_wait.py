@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.lead.cluster import Cluster
-from cw_snapshot.coordinator.lead.cluster_jobs import follow
+from cw_snapshot.coordinator.lead.cluster_jobs import follow, stays_so
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
 from cw_snapshot.errors import CwError, ExitCode
@@ -78,6 +78,7 @@ def wait(
             elif job.nodes[tree] not in silent:
                 silent.add(job.nodes[tree])
                 tell(f"{answer.message}; waiting for it")
-        if len(facts) == len(job.nodes) and all(one.state != wire.JobFacts.RUNNING for one in facts.values()):
+        ended = sum(one.state != wire.JobFacts.RUNNING for one in facts.values()) == len(job.nodes)
+        if ended and stays_so(jobs, job, trees, cluster):
             return EndedJob(job, facts)
         time.sleep(poll.total_seconds())

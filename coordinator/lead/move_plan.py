@@ -92,6 +92,8 @@ class MoveReport:
     notes: list[str] = field(default_factory=list)
     pause_seconds: float | None = None
     phase_seconds: Mapping[str, float] = field(default_factory=dict)
+    snapshot: str | None = None
+    """The one by which the job was restarted, if it could not move alive."""
 
     @property
     def predicted_pause_seconds(self) -> float | None:
@@ -110,6 +112,8 @@ class MoveReport:
         return {
             "job": self.job,
             "operation": self.operation,
+            "restarted": self.snapshot is not None,
+            "snapshot": self.snapshot,
             "trees": self.trees,
             "predicted_pause_seconds": self.predicted_pause_seconds,
             "pause_seconds": self.pause_seconds,

@@ -13,6 +13,7 @@ from cw_snapshot.snapshot.files.rules import FilePolicy
 from cw_snapshot.storage.commit import SnapshotRef
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.cluster_records import ClusterJob
     from cw_snapshot.coordinator.records.standbys import Target
     from cw_snapshot.snapshot.memory.journal import Fault
 
@@ -53,3 +54,11 @@ class RestoreRequest:
     """The new container of each tree."""
     lease: timedelta | None = None
     """The term of its lease; zero for none, None for the one that the job had."""
+    replaces: ClusterJob | None = None
+    """The incarnation whose allocation it continues. The site then has one node for each tree, and nodes in
+    `assume_dead` are not asked at all."""
+
+    @property
+    def is_placed(self) -> bool:
+        """Whether the site's nodes are those of the trees, rather than nodes to choose from."""
+        return bool(self.into or self.replaces)

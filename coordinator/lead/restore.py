@@ -53,7 +53,7 @@ def restore(
     site.store.refuse_if_running(request.snapshot.job)
     commit = repository.read_commit(request.snapshot)
     check_targets(commit, request.into)
-    if not request.into:
+    if not request.is_placed:
         site.accept(commit)
     _refuse_if_original_runs(commit)
     options = {

@@ -21,6 +21,7 @@ import grpc
 
 from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.node import links, topics
+from cw_snapshot.coordinator.node.census import running_jobs
 from cw_snapshot.coordinator.node.lease_witness import witness_of
 from cw_snapshot.coordinator.node.logs import read_log
 from cw_snapshot.coordinator.node.move_watch import MoveWatch
@@ -137,7 +138,7 @@ class Agent:
             newest_epoch=self._epochs.newest_of_trees(request.job),
             running_trees=self._running_trees(request.job),
             restores=self._restores(request.job),
-            running_jobs=self._running_jobs(),
+            running_jobs=sorted(set(running_jobs(self._settings.state_dir))),
             standbys=[json.dumps(asdict(one)) for one in self._standbys.waiting(request.job)],
         )
 
@@ -216,10 +217,6 @@ class Agent:
     def _running_trees(self, job: str) -> list[int]:
         stores = tree_stores(self._settings.state_dir)
         return [tree for tree, store in stores.items() if self._runs(store, job)]
-
-    def _running_jobs(self) -> list[str]:
-        stores = [JobStore(self._settings.state_dir), *tree_stores(self._settings.state_dir).values()]
-        return sorted({job for store in stores for job in store.names() if self._runs(store, job)})
 
     def _restores(self, job: str) -> set[str]:
         return {

@@ -45,8 +45,14 @@ DISCARD = 120 * _SECOND
 """For a source's memory to be freed."""
 STANDBY = 10 * _SECOND
 """For a cw-standby to send or accept a message."""
-STANDBY_LOOK = _SECOND / 20
-"""How often its attendant looks at the state directory."""
+LOOK = _SECOND / 20
+"""How often to look for a change that a job is waiting for."""
+SILENCE = 2 * _SECOND
+"""A node that takes longer to say what it runs is silent. That alone never makes it dead."""
+HURRIED_ABORT = 0.3 * _SECOND
+"""For a take or move that waits for a dead node to abort. Then its command is killed."""
+FIRST_STEP = 60 * _SECOND
+"""How long `recover` watches the job's output for a step."""
 
 
 @dataclass(frozen=True, slots=True)

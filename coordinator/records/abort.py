@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.records.operation_records import (
     DIED,
     ELSEWHERE,
     RUNNING,
+    by_age,
     is_part,
     read_progress,
     read_record,
@@ -155,6 +156,22 @@ def abort(folder: Path) -> dict[str, Any]:
     if record["outcome"] == "ok":
         raise AbortedTooLateError(operation=folder.name)
     return record
+
+
+def end_takes_and_moves(state_dir: Path, job: str, patience: timedelta) -> list[str]:
+    """Abort those of a job, and kill commands that need longer than `patience`. Returns the operations."""
+    ended = []
+    for folder in by_age(state_dir):
+        record = {} if is_part(folder.name) else read_record(folder)
+        if record.get("job") == job and record["kind"] in ("take", "migrate") and standing(record) == RUNNING:
+            ended.append(folder.name)
+            with suppress(OperationDiedError, ProcessLookupError), _command_of(folder) as (command, runs):
+                for number, limit in ((signal.SIGTERM, patience), (signal.SIGKILL, _GO_AWAY)) if runs else ():
+                    signal.pidfd_send_signal(command, number)
+                    gone = select.poll()
+                    gone.register(command, select.POLLIN)
+                    gone.poll(limit.total_seconds() * 1e3)
+    return ended
 
 
 def wait(folder: Path) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.records.jobs import JobNotFoundError, JobStore, check_identity
+from cw_snapshot.coordinator.records.presence import is_held
 from cw_snapshot.coordinator.state import exclusive, make_private, read_record, write_json
 
 
@@ -41,6 +42,10 @@ class ClusterJob:
     """See :mod:`owners`; empty if `user` tells."""
     lease: float = 0
     """The term of its lease in seconds; 0 if it has none (docs/internals/leases.md)."""
+    stop_asked: bool = False
+    """`stop` has begun, so the job must not be recovered."""
+    leaving: list[str] = field(default_factory=list)
+    """It is being stopped only to be restored away from these nodes."""
 
     @property
     def may_run_on(self) -> list[str]:
@@ -86,6 +91,29 @@ class ClusterJobs:
         :raises BusyError: it is already locked.
         """
         return exclusive(self._folder / f"{check_identity('job id', job)}.lock", job)
+
+    def returning(self, job: str) -> AbstractContextManager[None]:
+        """Say that the job will be back, although its trees may end meanwhile.
+
+        :raises BusyError: another command is bringing it back.
+        """
+        return exclusive(self._folder / f"{check_identity('job id', job)}.returning", job)
+
+    def is_busy(self, job: str) -> bool:
+        """Whether somebody holds :meth:`alone`. Asking holds it for an instant, so ask rarely."""
+        return bool(is_held(self._folder / f"{job}.lock"))
+
+    def is_changing(self, job: str) -> bool:
+        """Whether trees that are missing may be about to appear."""
+        return bool(is_held(self._folder / f"{job}.returning")) or self.is_busy(job)
+
+    def note(self, job: ClusterJob, **changes: Any) -> ClusterJob:
+        """Change fields of this incarnation's record, if it is still the newest. Returns that record."""
+        now = self.find(job.id)
+        if now is None or (now.incarnation, now.started) != (job.incarnation, job.started):
+            return job
+        self.save(now := replace(now, **changes))
+        return now
 
     def put_back(self, job: str, before: ClusterJob | None) -> None:
         """Restore the previous record after an incarnation failed to start."""

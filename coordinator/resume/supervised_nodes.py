@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -74,6 +75,8 @@ class OnNodes(Supervised):
         return self._runs()
 
     def end(self) -> None:
+        with suppress(OSError):
+            self._store.cluster.note(self._job, stop_asked=True)
         cluster_jobs.end(self.request.job, self._job.nodes, self.cluster, deadlines.STOP_GRACE)
 
     def wait(self) -> int:

@@ -77,7 +77,7 @@ def _follow(caller: Caller, deadline: float) -> None:
             if time.monotonic() > deadline and not caller.is_busy():
                 why = ["container 0 has not decided within --wait; see its log"]
                 raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=why)
-            time.sleep(deadlines.STANDBY_LOOK.total_seconds())
+            time.sleep(deadlines.LOOK.total_seconds())
         if "error" in answer:
             raise RemoteError(answer["error"], "container 0")
         _start(caller, answer["why"], answer["incarnation"])

@@ -28,4 +28,4 @@ def end(caller: Caller) -> None:
         return
     # A take may still be reading shadows, which would die with the container.
     while caller.is_busy():
-        time.sleep(deadlines.STANDBY_LOOK.total_seconds())
+        time.sleep(deadlines.LOOK.total_seconds())

@@ -60,4 +60,4 @@ def _ask_lead(caller: Caller) -> None:
         if time.monotonic() > deadline and not caller.is_busy():
             caller.tell("the job was not saved within --grace; the log of container 0 says why")
             return
-        time.sleep(deadlines.STANDBY_LOOK.total_seconds())
+        time.sleep(deadlines.LOOK.total_seconds())

@@ -75,6 +75,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--slow-while", type=Path, help="as in examples/train_ddp.py")
+    parser.add_argument("--print-steps", action="store_true")
     args = parser.parse_args()
     pipe, childs = get_context("fork").Pipe()
     get_context("fork").Process(target=inputs, args=(childs,), daemon=True).start()
@@ -90,6 +91,8 @@ def main() -> None:
             value = sha256(exchange(connections, value) + pipe.recv_bytes() + memory[page]).digest()
             thread.submit(memory.__setitem__, page, value * (PAGE // SIZE)).result()
             out.write(f"{RANK} {step} {value.hex()}\n")
+            if args.print_steps:
+                os.write(1, b"step %d\n" % step)
             if args.slow_while and args.slow_while.exists():
                 time.sleep(0.2 if 2 * step < args.steps else 1.0)
                 while step == args.steps - 1 and args.slow_while.exists():

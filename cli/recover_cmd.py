@@ -1,0 +1,138 @@
+"""`cw-snapshot recover`: bring a job back after the loss of a node."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+import click
+
+from cw_snapshot.cli.command import Context, command, importing, note, settings_options
+from cw_snapshot.cli.nodes_option import NodeNames
+from cw_snapshot.cli.progress import Display
+from cw_snapshot.cli.tables import printable
+from cw_snapshot.coordinator.settings import parse_duration
+from cw_snapshot.errors import ExitCode, UsageError
+from cw_snapshot.snapshot.files.rules import FilePolicy
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.recovery.recover import RecoverReport
+
+_SINCE = {"lease": "the last sign of life", "log": "its last output", "command": "this command began"}
+
+
+@command(
+    "recover",
+    ExitCode.REFUSED,
+    ExitCode.ABORTED,
+    ExitCode.NOT_FOUND,
+    ExitCode.INTEGRITY,
+    ExitCode.UNREACHABLE,
+    meanings={
+        ExitCode.OK: "the job runs again, or has lost nothing",
+        ExitCode.REFUSED: "a node is not proven dead, there is no spare, or the restore was refused",
+        ExitCode.ABORTED: "the restore failed or was interrupted; recover again",
+        ExitCode.NOT_FOUND: "no such job or node, or no snapshot",
+    },
+)
+@settings_options("repository", "trust")
+@click.option(
+    "--to",
+    "spares",
+    type=NodeNames(),
+    metavar="A,B",
+    help="Spares to choose from. Default: ask the scheduler.",
+)
+@click.option(
+    "--assume-dead", multiple=True, metavar="NODE", help="This silent node is off; may be repeated."
+)
+@click.option(
+    "--wait", default="5m", show_default=True, metavar="DURATION", help="How long to wait for proof of death."
+)
+@click.option(
+    "--files",
+    type=click.Choice(["rewind", "keep", "refuse"]),
+    default="rewind",
+    show_default=True,
+    help="For files that the job wrote to after the snapshot, as in `restore`.",
+)
+@click.option(
+    "--step-pattern", metavar="REGEX", help="Finds the step number in the job's output, as in 'batch (\\d+)'."
+)
+@click.option("--plan", is_flag=True, help="Only show what is lost, and what would replace it.")
+@click.argument("job")
+def recover_command(
+    context: Context,
+    spares: list[str] | None,
+    assume_dead: tuple[str, ...],
+    wait: str,
+    files: str,
+    step_pattern: str | None,
+    plan: bool,
+    job: str,
+) -> None:
+    """Roll JOB back to its newest snapshot, with spares in place of its dead nodes.
+
+    A silent node counts as dead when the scheduler says that it is off, or when the job's lease has run out.
+    Until then nothing is changed. Any machine with the cluster file and the repository can run this.
+    """
+    with importing():
+        from cw_snapshot.coordinator.recovery.recover import RecoverRequest, Recovery
+        from cw_snapshot.coordinator.recovery.steps import USUAL
+
+    try:
+        limit = parse_duration(wait)
+    except ValueError as error:
+        raise UsageError(what=f"--wait: {error}") from error
+    pattern = USUAL if step_pattern is None else _pattern(step_pattern)
+    store = context.store()
+    if store.knows(job) and store.on_nodes(job) is None:
+        raise UsageError(
+            what=f"job {job} was started without --nodes; use `cw-snapshot restore latest:{job}`"
+        )
+    cluster = context.cluster()
+    for node in spares or ():
+        cluster.address(node)
+    dead = [node for names in assume_dead for node in NodeNames()(names) or ()]
+    request = RecoverRequest(job, spares or (), dead, limit, FilePolicy(files), pattern, plan)
+    with Display() as display:
+        report = Recovery(request, context.settings, cluster, display, note).run()
+    for line in report.notes:
+        note(printable(f"note: {line}"))
+    if plan:
+        context.answer("recover-plan", asdict(report), lambda: _print(report))
+    else:
+        context.emit("recover", asdict(report), lambda: _print(report))
+
+
+def _pattern(text: str) -> re.Pattern[str]:
+    try:
+        pattern = re.compile(text)
+    except (re.error, RecursionError, OverflowError) as error:
+        raise UsageError(what=f"--step-pattern: {error}") from error
+    if not pattern.groups:
+        raise UsageError(what="--step-pattern needs parentheses around the number")
+    return pattern
+
+
+def _print(report: RecoverReport) -> None:
+    if report.snapshot is None:
+        click.echo(f"job {report.job} needs no recovery: it is whole, was stopped, or has ended by itself")
+        return
+    goes = "goes on" if report.recovered else "would go on"
+    click.echo(
+        f"job {report.job} lost {', '.join(report.lost_nodes)}, and {goes} from {report.snapshot} ({report.level})"
+    )
+    for tree in report.trees:
+        if tree["from"] != tree["to"]:
+            click.echo(f"  tree {tree['tree']}: {tree['from']} -> {tree['to']}")
+    steps = "" if report.redone_steps is None else f", {report.redone_steps} steps"
+    click.echo(f"  work to do again: about {report.redone_seconds:.0f} s{steps}")
+    since = _SINCE[report.death_timed_by or "command"]
+    if report.death_to_first_step_seconds is not None:
+        click.echo(f"  first step {report.death_to_first_step_seconds:.1f} s after {since}")
+    elif report.recovered:
+        click.echo(
+            f"  running {report.death_to_running_seconds:.1f} s after {since}; no step is printed"
+        )

@@ -1,0 +1,1 @@
+"""Keeping a job going when a node dies or has to be left."""

@@ -1,0 +1,340 @@
+"""Recovering a job: all its trees go back to one snapshot, the lost ones on spares."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any
+
+from cw_snapshot.coordinator.lead import leases
+from cw_snapshot.coordinator.lead.agent_site import AgentSite
+from cw_snapshot.coordinator.lead.cluster import Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.lead.containers import check_targets
+from cw_snapshot.coordinator.lead.move_plan import NoSpareError
+from cw_snapshot.coordinator.lead.move_verdict import settle
+from cw_snapshot.coordinator.lead.recoverable import sources
+from cw_snapshot.coordinator.lead.reports import RestoreReport
+from cw_snapshot.coordinator.lead.requests import RestoreRequest
+from cw_snapshot.coordinator.lead.restore import restore
+from cw_snapshot.coordinator.lead.site import Progress
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.abort import end_takes_and_moves
+from cw_snapshot.coordinator.records.cluster_records import JobRecords
+from cw_snapshot.coordinator.records.operation_records import operation_of_snapshot
+from cw_snapshot.coordinator.recovery import steps
+from cw_snapshot.coordinator.recovery.inquest import BY_LEASE, Coroner, Inquest
+from cw_snapshot.coordinator.recovery.losses import Sighting, lineage, stale
+from cw_snapshot.coordinator.recovery.spares import Exchange
+from cw_snapshot.coordinator.schedulers import scheduler_of
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.signals import signal_behind
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.storage.commit import Commit
+from cw_snapshot.storage.repository import Repository
+
+_MOST_SNAPSHOTS = 3
+"""If as many fail, the nodes are more likely at fault."""
+
+
+class NothingToRecoverFromError(CwError):
+    """Job {job} has lost {nodes}, and no snapshot of this run can be had. The other nodes were not touched.
+
+    Fix: if the store is away, recover again when it is back. Otherwise `cw-snapshot stop {job}`, and start or
+    restore the job yourself.
+    """
+
+    exit_code = ExitCode.NOT_FOUND
+
+
+@dataclass(frozen=True, slots=True)
+class RecoverRequest:
+    """The options of `cw-snapshot recover`."""
+
+    job: str
+    spares: Sequence[str]
+    assume_dead: Sequence[str]
+    wait: timedelta
+    files: FilePolicy
+    step_pattern: re.Pattern[str]
+    plan_only: bool
+
+
+@dataclass(slots=True)
+class RecoverReport:
+    """A recovery or its plan (docs/json.md)."""
+
+    job: str
+    recovered: bool = False
+    lost_nodes: list[str] = field(default_factory=list)
+    proofs: dict[str, str] = field(default_factory=dict)
+    snapshot: str | None = None
+    level: str | None = None
+    incarnation: int | None = None
+    trees: list[dict[str, Any]] = field(default_factory=list)
+    redone_seconds: float | None = None
+    redone_steps: int | None = None
+    death_timed_by: str | None = None
+    death_to_running_seconds: float | None = None
+    death_to_first_step_seconds: float | None = None
+    phase_seconds: dict[str, float] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+
+
+class Recovery:
+    """One run of the command. Nothing of the job is ended before there are proof, a snapshot and spares."""
+
+    def __init__(
+        self,
+        request: RecoverRequest,
+        settings: Settings,
+        cluster: Cluster,
+        progress: Progress,
+        tell: Callable[[str], None],
+    ) -> None:
+        self._request, self._settings, self._cluster, self._progress = request, settings, cluster, progress
+        self._job, self._store = request.job, JobRecords(settings.state_dir)
+        self._jobs = self._store.cluster
+        self._coroner = Coroner(self._job, self._jobs, cluster, settings, request.assume_dead, tell)
+        self._report = RecoverReport(request.job)
+        self._died = self._lapped = time.time()
+        self._last: steps.LastStep | None = None
+
+    def run(self) -> RecoverReport:
+        """:raises CwError: the job is not back. Running this again is safe."""
+        if self._request.plan_only:
+            self._recover(self._coroner.wait_for_proof(timedelta()))
+            return self._report
+        with audit.action(self._settings, "recover", job=self._job), self._jobs.returning(self._job):
+            restored = self._recover(self._inquest())
+        if restored:
+            self._await_first_step(restored)
+        return self._report
+
+    def _lap(self, name: str) -> None:
+        before, self._lapped = self._lapped, time.time()
+        self._report.phase_seconds[name] = round(self._lapped - before, 3)
+
+    def _inquest(self) -> Inquest:
+        found = self._coroner.wait_for_proof(self._request.wait)
+        if (found.loss.trees or found.loss.suspects) and self._clear_the_way(found):
+            found = self._coroner.wait_for_proof(self._request.wait)
+        self._lap("proof")
+        return found
+
+    def _interrupt(self) -> None:
+        """End the job's takes and moves, which would wait long for the dead."""
+        ended = end_takes_and_moves(self._settings.state_dir, self._job, deadlines.HURRIED_ABORT)
+        self._report.notes += [f"aborted {operation}" for operation in ended]
+
+    def _clear_the_way(self, found: Inquest) -> bool:
+        """Returns whether to look again. The job may be whole, if only one side of a move has died, or if a
+        restore has just finished.
+
+        :raises BusyError: it is being started or restored.
+        """
+        before = self._jobs.find(self._job)
+        self._interrupt()
+        with self._jobs.alone(self._job):
+            move = self._jobs.open_move(self._job)
+            if move is None or move.verdict or BY_LEASE in found.proofs.values():
+                return self._jobs.find(self._job) != before or not found.loss.suspects
+            settle(self._jobs, move, self._cluster.only(found.census.awake), assume_dead=found.proofs)
+        self._report.notes.append(f"settled the interrupted move {move.operation}")
+        return True
+
+    def _recover(self, found: Inquest) -> RestoreReport | None:
+        job, report, plan_only = found.loss.job, self._report, self._request.plan_only
+        if not (found.loss.trees or found.loss.suspects):
+            self._end_stale(found)
+            return None
+        report.lost_nodes, report.proofs = found.loss.nodes or found.loss.suspects, found.proofs
+        exchange = Exchange(job, self._jobs, scheduler_of(job, self._settings), report.notes, plan_only)
+        with sources(self._settings, self._cluster, job.id, found.census.awake) as offered:
+            report.notes += offered.notes
+            levels = {one.commit.snapshot: one.level for one in offered.snapshots}
+            commits = self._choose(found, [one.commit for one in offered.snapshots])
+            self._time_death(found)
+            self._lap("choice")
+            with exchange.of(*self._to_replace(found), found.census, None) as spares:
+                self._lap("spares")
+                nodes = [spares.get(node, node) for node in job.nodes]
+                report.trees = [{"tree": t, "from": job.nodes[t], "to": node} for t, node in enumerate(nodes)]
+                commit, restored = commits[0], None
+                if not plan_only:
+                    self._end_everywhere(found)
+                    commit, restored = self._restore_any(found, commits, nodes, offered.repository)
+                    self._note_running(restored)
+        report.snapshot, report.level = commit.snapshot, levels[commit.snapshot]
+        report.redone_seconds = round(max(0.0, self._died - self._work_kept_until(found, commit)), 1)
+        return restored
+
+    def _choose(self, found: Inquest, offered: Sequence[Commit]) -> list[Commit]:
+        commits, notes = lineage(found.loss.job, offered)[:_MOST_SNAPSHOTS], self._report.notes
+        if offered and offered[0] not in commits:
+            notes.append(f"{offered[0].snapshot} is passed over: this run of the job did not come from it")
+        if not commits:
+            raise NothingToRecoverFromError(
+                job=self._job, nodes=", ".join(self._report.lost_nodes), evidence=notes
+            )
+        check_targets(commits[0])
+        return commits
+
+    def _to_replace(self, found: Inquest) -> tuple[list[str], list[str]]:
+        """The nodes to give up, and the user's spares for them. A node that is back keeps its trees."""
+        job, awake, named = found.loss.job, found.census.awake, self._request.spares
+        dead = [node for node in dict.fromkeys(job.nodes) if node not in awake]
+        usable = [node for node in named if node in awake and node not in job.nodes]
+        if named and len(usable) < len(dead):
+            unfit = [
+                f"{n} {'is a node of the job' if n in awake else 'does not answer'}"
+                for n in named
+                if n not in usable
+            ]
+            raise NoSpareError(job=job.id, evidence=[f"one is needed for each of {', '.join(dead)}", *unfit])
+        return dead, sorted(usable, key=lambda node: node not in found.census.idle)[: len(dead)]
+
+    # -- ending the old incarnation -----------------------------------------------------
+
+    def _end_stale(self, found: Inquest) -> None:
+        trees = stale(found.loss.job, found.census.seen)
+        did = "still runs" if self._request.plan_only else "still ran, and was killed"
+        self._report.notes += [
+            f"{one.node}: tree {one.tree} of incarnation {one.incarnation} {did}" for one in trees
+        ]
+        if not self._request.plan_only:
+            self._kill(trees)
+
+    def _kill(self, trees: Sequence[Sighting]) -> None:
+        with self._cluster.connect([one.node for one in trees]) as clients:
+            ends = {
+                s: partial(clients[s.node].end, self._job, s.tree, timedelta(), s.incarnation) for s in trees
+            }
+            answers_of(ask_all(ends))
+
+    def _end_everywhere(self, found: Inquest) -> None:
+        """When this returns, no tree of the job runs anywhere."""
+        job, safe_at = found.loss.job, 0.0
+        if BY_LEASE in found.proofs.values():
+            left = leases.fence(job.id, job.incarnation, self._cluster).left
+            safe_at = time.monotonic() + max(left[tree] for tree in self._out_of_reach(found))
+        elif found.lease:
+            with suppress(CwError):  # only in case a node was wrongly assumed dead
+                leases.fence(job.id, job.incarnation, self._cluster)
+        self._kill([one for one in found.census.seen if one.runs])
+        time.sleep(max(0.0, safe_at - time.monotonic()))
+        self._lap("stop")
+
+    def _out_of_reach(self, found: Inquest) -> Sequence[int]:
+        """The trees that a suspect may have. If it is not in the job's record, that is any."""
+        nodes = found.loss.job.nodes
+        strangers = [node for node, proof in found.proofs.items() if proof == BY_LEASE and node not in nodes]
+        return range(len(nodes)) if strangers else found.loss.trees
+
+    # -- beginning the new one ----------------------------------------------------------
+
+    def _restore_any(
+        self, found: Inquest, commits: Sequence[Commit], nodes: Sequence[str], repository: Repository
+    ) -> tuple[Commit, RestoreReport]:
+        """Restore the newest snapshot that works. Each gets two tries before work is given up for it."""
+        tries = [commit for commit in commits for _ in range(2)]
+        while True:
+            commit = tries.pop(0)
+            try:
+                return commit, self._restore(found, commit, nodes, repository)
+            except CwError as error:
+                its_fault = error.exit_code is ExitCode.INTEGRITY or error.code == "restore-aborted"
+                if not (its_fault and tries) or signal_behind(error):
+                    error.evidence += [*self._report.notes, "the job's surviving trees were ended"]
+                    raise
+                if tries[0] is not commit:
+                    self._report.notes.append(
+                        f"the newer {commit.snapshot} can't be restored: {error.message}"
+                    )
+
+    def _restore(
+        self, found: Inquest, commit: Commit, nodes: Sequence[str], repository: Repository
+    ) -> RestoreReport:
+        known = self._jobs.find(self._job)
+        everybody = {*self._cluster.nodes, *found.loss.suspects, *(known.nodes if known else ())}
+        request = RestoreRequest(
+            commit.ref,
+            self._request.files,
+            assume_dead=sorted(everybody - set(found.census.awake)),
+            replaces=found.loss.job,
+            lease=found.lease.term if found.lease else None,
+        )
+        deadline = time.monotonic() + deadlines.GIVE_UP.total_seconds()
+        while True:
+            try:
+                site = AgentSite(self._store, self._settings, nodes, self._cluster)
+                return restore(request, site, repository, self._progress)
+            except CwError as error:
+                if error.code == "no-majority" and request.lease != timedelta():
+                    self._report.notes.append(f"the job has no lease any more: {error.message}")
+                    request = replace(request, lease=timedelta())
+                elif error.code != "busy" or time.monotonic() > deadline:
+                    raise
+            self._interrupt()  # a new take may have begun, or a node is still undoing one
+            time.sleep(deadlines.HURRIED_ABORT.total_seconds())
+
+    # -- what it has cost ---------------------------------------------------------------
+
+    def _time_death(self, found: Inquest) -> None:
+        job, report = found.loss.job, self._report
+        survivors = {tree: node for tree, node in enumerate(job.nodes) if node in found.census.awake}
+        self._last = last = steps.last_step(job.id, survivors, self._cluster, self._request.step_pattern)
+        heard = (
+            [s for tree, s in found.lease.silent_for.items() if tree in found.loss.trees]
+            if found.lease
+            else []
+        )
+        quiet = [
+            s.quiet_for
+            for s in found.census.seen
+            if last and (s.tree, s.node) == (last.tree, job.nodes[last.tree])
+        ]
+        if heard:
+            self._died, report.death_timed_by = found.at - max(heard), "lease"
+        elif quiet and quiet[0] is not None:
+            self._died, report.death_timed_by = min(self._died, found.census.at - quiet[0]), "log"
+        else:
+            report.death_timed_by = "command"
+
+    def _work_kept_until(self, found: Inquest, commit: Commit) -> float:
+        """In seconds since 1970. A commit is dated after its upload, so the take's record is better."""
+        if commit.snapshot == found.loss.job.restored_from:
+            return datetime.fromisoformat(found.loss.job.started).timestamp()
+        take = operation_of_snapshot(self._settings.state_dir, commit.snapshot)
+        return (datetime.fromisoformat(take["begun"]) if take else commit.created).timestamp()
+
+    def _note_running(self, restored: RestoreReport) -> None:
+        self._lap("restore")
+        report = self._report
+        report.recovered, report.incarnation = True, restored.incarnation
+        report.death_to_running_seconds = round(time.time() - self._died, 3)
+        report.notes += restored.notes
+        for tree, facts in zip(report.trees, restored.node_facts.values(), strict=True):
+            tree["source_bytes"] = facts.get("source_bytes")
+
+    def _await_first_step(self, restored: RestoreReport) -> None:
+        if (last := self._last) is None:
+            return
+        first = steps.first_step(
+            self._job,
+            last.tree,
+            node=self._report.trees[last.tree]["to"],
+            offset=list(restored.node_facts.values())[last.tree]["log_begin"],
+            cluster=self._cluster,
+            pattern=self._request.step_pattern,
+            limit=deadlines.FIRST_STEP,
+        )
+        if first is not None:
+            self._report.redone_steps = max(0, last.number - first + 1)
+            self._report.death_to_first_step_seconds = round(time.time() - self._died, 3)

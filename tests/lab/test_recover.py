@@ -1,0 +1,211 @@
+"""Nodes die, and the job ends with the losses of an undisturbed run."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+
+import pytest
+
+from cw_snapshot.lab import agents, namespaces
+from tests.engine import COMMAND, eventually, losses, steps
+from tests.lab.cluster import EXCHANGE, TRAINING, Cluster
+from tests.lab.faulty import Faulty
+
+pytestmark = [pytest.mark.lab, pytest.mark.root]
+
+PATIENT = ("--max-pause", "60s")
+ONE_RANK = ("--nproc-per-node", "1")
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def protected(cluster: Cluster, *run: str) -> str:
+    """Train on n1 and n2, and a little beyond a snapshot."""
+    cluster.train("n1,n2", run=(*ONE_RANK, *run))
+    snapshot = cluster.take(*PATIENT)["snapshot"]
+    cluster.wait_steps(3)
+    return snapshot
+
+
+def recover(cluster: Cluster, *options):
+    report = cluster.engine.ok("recover", "train", "--wait", "100s", "--json", *options).json
+    cluster.wait_steps(2)
+    return report
+
+
+def places(report) -> list[str]:
+    return [tree["to"] for tree in report["trees"]]
+
+
+def has_tree(cluster: Cluster, node: str) -> bool:
+    return "cw-init" in namespaces.processes([cluster.lab.node(node).namespace]).values()
+
+
+def test_one_death_after_another(engine, make_lab, undisturbed):
+    cluster = Cluster(engine, make_lab(nodes=4, nics=1), (*EXCHANGE, "--print-steps"))
+    snapshot = protected(cluster, "--label", "team=a")
+    assert not recover(cluster)["recovered"]
+    cluster.lab.kill("n2")
+    assert places(engine.ok("recover", "train", "--plan", "--json").json) == ["n1", "n3"]
+    assert engine.run("recover", "train", "--to", "n1", "--json").json["code"] == "no-spare"
+    assert has_tree(cluster, "n1")
+
+    report = recover(cluster)
+    assert (report["snapshot"], report["proofs"], places(report)) == (
+        snapshot,
+        {"n2": "scheduler"},
+        ["n1", "n3"],
+    )
+    done = steps(losses(cluster.out)[0])
+    # The take may fall between the two lines that a step writes.
+    assert abs(report["redone_steps"] - (len(done) - done[-1])) <= 1 < report["redone_steps"]
+    assert report["death_to_first_step_seconds"] >= report["death_to_running_seconds"] > 0
+
+    cluster.lab.kill("n1")  # it reboots before anybody looks
+    cluster.lab.revive("n1")
+    assert places(recover(cluster)) == ["n1", "n3"]
+    assert engine.store.cluster.find("train").labels == {"team": "a"}
+    assert cluster.finish() == undisturbed
+    cluster.lab.kill("n3")
+    assert "needs no recovery" in engine.ok("recover", "train").out
+
+
+def test_silence_is_not_death(engine, make_lab):
+    cluster = Cluster(engine, make_lab(nodes=3, nics=1), EXCHANGE)
+    protected(cluster)
+    cluster.lab.isolate("n2")
+    refused = engine.run("recover", "train", "--wait", "0s")
+    assert (refused.code, "--assume-dead n2" in refused.err) == (3, True)
+    assert [has_tree(cluster, node) for node in ("n1", "n2", "n3")] == [True, True, False]
+    assert recover(cluster, "--assume-dead", "n2")["proofs"] == {"n2": "assumed"}
+
+    cluster.lab.kill("n3")
+    assert engine.run("stop", "train", "--grace", "0s", "--assume-dead", "n3").code == 0
+    assert not engine.ok("recover", "train", "--json").json["recovered"]
+
+
+def test_a_cut_that_heals_leaves_one_copy(engine, make_lab, undisturbed):
+    cluster = Cluster(engine, make_lab(nodes=3, nics=1), EXCHANGE)
+    protected(cluster, "--lease", "15s")
+    os.kill(agents.running(cluster.lab.folder, cluster.lab.node("n2")), signal.SIGKILL)
+    assert engine.run("recover", "train", "--wait", "0s", "--json").json["code"] == "death-unproven"
+    cluster.lab.isolate("n2")
+    command = engine.start("recover", "train", "--wait", "100s", "--json", stdout=subprocess.PIPE)
+    eventually(
+        "the spare has a tree", lambda: has_tree(cluster, "n3") or command.poll() is not None, pause=0.1
+    )
+    assert not has_tree(cluster, "n2")
+    report = json.loads(command.communicate()[0])
+    assert report.get("proofs") == {"n2": "lease"}, report
+    cluster.lab.revive("n2")
+    assert cluster.finish() == undisturbed
+
+
+@pytest.mark.parametrize("cache", [slow("0"), "1GiB"])
+def test_the_commanding_node_dies_and_then_two_at_once(engine, make_lab, monkeypatch, undisturbed, cache):
+    monkeypatch.setenv("CW_SNAPSHOT_CACHE_SIZE", cache)
+    cluster = Cluster(engine, make_lab(nodes=5, nics=1), EXCHANGE)
+    snapshot = protected(cluster)
+    cluster.migrate("n2", "n3")  # which no snapshot knows
+    cluster.lab.kill("n1")
+    engine.state.rename(engine.folder / "lost with n1")
+    report = recover(cluster, "--to", "n2")
+    assert places(report) == ["n2", "n3"]
+    assert any(tree["source_bytes"]["store"] for tree in report["trees"]) == (cache == "0")
+
+    cluster.lab.kill("n2")
+    cluster.lab.kill("n3")
+    report = recover(cluster)
+    assert (report["snapshot"], report["level"], places(report)) == (snapshot, "durable", ["n4", "n5"])
+    assert cluster.finish() == undisturbed
+
+
+TAKE = ("take", "train", *PATIENT)
+MOVE = ("migrate", "train", "--from", "n2", "--to", "n3", *PATIENT)
+RECOVER = ("recover", "train")
+
+
+@pytest.mark.parametrize(
+    ("words", "phase", "victim", "rolls_back"),
+    [
+        (TAKE, "stop", "n2", True),
+        slow(TAKE, "shadow", "n1", True),
+        slow(TAKE, "go", "n2", True),
+        slow(MOVE, "ahead", "n2", True),
+        slow(MOVE, "rebuild", "n1", True),
+        (MOVE, "yield", "n2", True),
+        slow(MOVE, "yield", "n1", True),
+        slow(MOVE, "yield", "n3", False),
+        slow(MOVE, "switch", "n2", False),
+        slow(MOVE, "go", "n3", True),
+    ],
+    ids=lambda value: value[0] if isinstance(value, tuple) else None,
+)
+def test_a_death_during_an_operation(
+    engine, make_lab, monkeypatch, undisturbed, words, phase, victim, rolls_back
+):
+    monkeypatch.setenv("CW_SNAPSHOT_CACHE_SIZE", "1GiB")
+    cluster = Faulty(engine, make_lab, monkeypatch, nodes=4)
+    protected(cluster)
+    command = cluster.hang(phase, *words)
+    cluster.lab.kill(victim)
+    assert recover(cluster)["recovered"] == rolls_back
+    command.kill()
+    assert cluster.finish() == undisturbed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("phase", ["plan", "go"])
+def test_the_recovery_itself_dies(engine, make_lab, monkeypatch, undisturbed, phase):
+    cluster = Faulty(engine, make_lab, monkeypatch, nodes=3)
+    protected(cluster, "--lease", "10s")
+    cluster.lab.kill("n2", confirmed=False)
+    assert cluster.strike("kill", "after", phase, *RECOVER).returncode == -signal.SIGKILL
+    eventually("the nodes give up", lambda: not cluster.ranks())
+    assert places(recover(cluster)) == ["n1", "n3"]
+    assert cluster.finish() == undisturbed
+
+
+def test_a_rollback_past_a_damaged_snapshot_says_so(engine, make_lab, undisturbed):
+    cluster = Cluster(engine, make_lab(nodes=3, nics=1), EXCHANGE)
+    older, packs = protected(cluster), set(engine.repository.glob("packs/*/*"))
+    waiting = engine.other_process([COMMAND, "wait", "train"], env=engine.environment)
+    newer = cluster.take(*PATIENT)["snapshot"]
+    for pack in set(engine.repository.glob("packs/*/*")) - packs:
+        pack.write_bytes(bytes(pack.stat().st_size))
+    cluster.lab.kill("n1")
+    report = recover(cluster)
+    assert (report["snapshot"], newer in " ".join(report["notes"])) == (older, True)
+    assert cluster.finish() == undisturbed
+    assert waiting.wait(60) == 0
+
+
+def test_a_job_that_cannot_move_alive_is_restarted(engine, make_lab, undisturbed):
+    cluster = Cluster(engine, make_lab(nodes=3, nics=1), EXCHANGE)
+    cluster.train("n1,n2", run=ONE_RANK)
+    waiting = engine.other_process([COMMAND, "wait", "train"], env=engine.environment)
+    words = ("migrate", "train", "--from", "n2", "--interface", "none", "--json")
+    assert engine.run(*words).code == 3
+    report = engine.ok(*words, "--or-restart", "--drain", "Xid 63").json
+    assert (report["restarted"], places(report), cluster.lab.state("n2")) == (True, ["n3"], "drained")
+    assert cluster.finish() == undisturbed
+    assert waiting.wait(60) == 0
+    done = steps(losses(cluster.out)[1])
+    assert len(done) == len(set(done))
+
+
+@pytest.mark.slow
+def test_a_training(engine, make_lab, monkeypatch, undisturbed_training):
+    monkeypatch.setenv("CW_SNAPSHOT_CACHE_SIZE", "2GiB")
+    cluster = Cluster(engine, make_lab(nodes=4, nics=1), TRAINING)
+    protected(cluster)
+    for victim in ("n2", "n1"):
+        cluster.lab.kill(victim)
+        assert recover(cluster)["lost_nodes"] == [victim]
+        cluster.take(*PATIENT)
+    assert cluster.finish() == undisturbed_training
