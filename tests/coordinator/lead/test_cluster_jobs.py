@@ -161,7 +161,7 @@ def test_epochs_go_on_from_what_nodes_have_seen(tmp_path: Path) -> None:
 def test_nodes_are_not_asked_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who waits for a notice wants to know some times a second."""
     answers = [True, False]
-    monkeypatch.setattr(cluster_jobs, "may_run", lambda *_: answers.pop(0))
+    monkeypatch.setattr(StillRuns, "_ask", lambda _: answers.pop(0))
     runs = StillRuns(
         ClusterJobs(Path("/nonexistent")), ClusterJob("a", 0, ["n1"], ["x"], ""), cluster(n1=None)
     )
