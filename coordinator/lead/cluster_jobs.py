@@ -284,6 +284,8 @@ def start(
         environment = {"CWSNAP_NET_IFNAME": _ALL_NICS, **environment}
     if request.nproc_per_node is not None and is_torchrun(request.command):
         raise UsageError(what="--nproc-per-node starts the ranks by itself; give it to torchrun instead")
+    if request.lease:
+        leases.check(cluster, request.lease)
     with jobs.alone(request.job):
         known = jobs.find(request.job)
         awake = refuse_if_running(request.job, known.may_run_on if known else [], cluster)

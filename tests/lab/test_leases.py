@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import signal
+import subprocess
+import sys
 import time
 from dataclasses import replace
 from datetime import timedelta
@@ -13,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.lead import leases
+from cw_snapshot.coordinator.lead.cluster import SCHEMA
 from cw_snapshot.coordinator.lead.cluster import Cluster as Agents
 from cw_snapshot.coordinator.lead.witnesses import NoMajorityError, panel_of
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob
@@ -24,6 +27,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import Engine, alive, eventually
 from tests.lab.cluster import Cluster
 from tests.lab.conftest import MakeLab
+from tests.lab.faulty import FAULTS
 
 pytestmark = pytest.mark.lab
 TERM, LONG = timedelta(seconds=15), timedelta(minutes=10)
@@ -173,3 +177,43 @@ def test_a_restore_without_grants_leaves_nothing_and_can_be_repeated(job: Leased
     job.engine.ok("stop", "train")
     job.restore("latest:train", "n1,n3", "--no-lease")
     assert leases.standing("train", job.agents) is None and "cw-lease" not in job.jobs().values()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("phase", "words", "nodes"),
+    [("go", "take train", ["n2"]), ("went", "migrate train --from n2 --to n3", ["n2", "n3"])],
+)
+def test_a_fence_ends_trees_in_their_pause(job: Leased, phase: str, words: str, nodes: list[str]) -> None:
+    job.run("--lease", "8s")
+    line = [sys.executable, str(FAULTS), "command", "hang", "before", phase, *words.split()]
+    with subprocess.Popen([*line, "--max-pause", "60s"], env=job.engine.environment) as command:
+        try:
+            eventually("the command hangs", lambda: procfs.read_stat(command.pid).state == "T")
+            roots = [job.tree(node, 1).record.root_pid for node in nodes]
+            assert all(procfs.read_stat(root).state in "Tt" for root in roots)
+            time.sleep(leases.fence("train", 0, job.agents).left[1])
+            assert not any(map(alive, roots))
+        finally:
+            command.kill()
+    job.wait_lost("n1", 0, "its lease ran out")
+    job.assert_empty("n1", "n2", "n3")
+
+
+@pytest.mark.parametrize(
+    ("words", "witnesses", "said"),
+    [
+        ("--lease 30s", ["a", "b", "c"], "give --nodes too"),
+        ("--nodes a --lease soon", ["a", "b", "c"], "is not a duration"),
+        ("--nodes a --lease 1s", ["a", "b", "c"], "from 2s to 3600s"),
+        ("--nodes a --lease 30s", ["a", "b", "b"], "at least 3 witnesses"),
+        ("--nodes a --lease 30s", ["a", "b", "d"], "names from `nodes`"),
+    ],
+)
+def test_refusals_need_no_agent(engine: Engine, words: str, witnesses: list[str], said: str) -> None:
+    path = engine.folder / "cluster.json"
+    document = {"schema": SCHEMA, "nodes": dict.fromkeys("abc", "127.0.0.1:0"), "witnesses": witnesses}
+    path.write_text(json.dumps(document | dict.fromkeys(("authority", "certificate", "key"), "missing")))
+    path.chmod(0o600)
+    engine.environment["CW_SNAPSHOT_CLUSTER"] = str(path)
+    assert said in engine.run("run", "--job-id", "train", *words.split(), "--", "true").err
