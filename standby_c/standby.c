@@ -35,6 +35,7 @@ static const int watched[] = { SIGCHLD, SIGTERM, SIGINT,   SIGHUP,  SIGQUIT,
 
 static struct options options;
 static int signals;
+static pid_t front; /* our other half (reaper.c); 0 if we are pid 1 */
 static int early_notice; /* came while the job was being started or restored */
 static sigset_t inherited_mask;
 static struct {
@@ -72,9 +73,15 @@ static int next_signal(void)
 
 	if (read(signals, &info, sizeof(info)) != sizeof(info))
 		return 0;
+	if (front && getppid() != front) {
+		cw_kill_descendants();
+		exit(128 + SIGKILL);
+	}
 	for (pid_t pid; (pid = waitpid(-1, &status, WNOHANG | __WALL)) > 0;) {
 		if (pid == job.child) {
-			kill(-pid, SIGKILL); /* a sandbox may have no pid namespace whose end would do that */
+			kill(-pid, SIGKILL);
+			if (front)
+				cw_kill_descendants();
 			job.child = 0;
 			job.status = status;
 		}
@@ -280,8 +287,10 @@ int main(int argc, char **argv)
 		sigaddset(&set, watched[i]);
 	signals = signalfd(-1, &set, SFD_CLOEXEC | SFD_NONBLOCK);
 	sigaddset(&set, SIGPIPE);
-	if (signals < 0 || sigprocmask(SIG_BLOCK, &set, &inherited_mask) || prctl(PR_SET_CHILD_SUBREAPER, 1))
+	if (signals < 0 || sigprocmask(SIG_BLOCK, &set, &inherited_mask))
 		fail("signals");
+	if (getpid() != 1 && (front = cw_become_reaper(&set)) < 0)
+		fail("fork");
 	if (isatty(STDIN_FILENO) || isatty(STDOUT_FILENO) || isatty(STDERR_FILENO))
 		cw_say("warning: a job that holds this terminal can't be saved.\n"
 		       "Fix: start the container without one (-t, --pty, `tty: true`).");

@@ -2,6 +2,7 @@
 #define CW_STANDBY_H
 
 #include <limits.h>
+#include <signal.h>
 #include <stddef.h>
 
 /* errors/base.py */
@@ -33,5 +34,12 @@ void cw_tell(int fd, const char *word, int number);
 
 /* The next message, valid until the next call; NULL at the end. Notes are printed, too. */
 char *cw_hear(int fd);
+
+/* Fork, and return in the child with the parent's pid, or -1. The parent passes on the blocked `signals`, and
+ * exits as the child does. If the parent dies, the child gets SIGCHLD. */
+pid_t cw_become_reaper(const sigset_t *signals);
+
+/* Kill and reap everything below this subreaper but shadows. */
+void cw_kill_descendants(void);
 
 #endif

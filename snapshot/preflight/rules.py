@@ -311,7 +311,7 @@ def _about_orphans(tree: Tree) -> Iterator[Finding]:
         init = procfs.read_stat(tree.root.pid).ppid
         if (
             procfs.namespace(init, "pid") != procfs.namespace(tree.root.pid, "pid")
-            or (procfs.ns_pid(init) != 1 and procfs.read_stat(init).comm != "cw-standby")  # a subreaper
+            or (procfs.ns_pid(init) != 1 and procfs.read_stat(init).comm != "cw-reaper")  # cw-standby's
             or init == 1
         ):
             return

@@ -15,7 +15,8 @@ from cw_snapshot.snapshot.runtimes.bundles import UNREADABLE, Bundle
 from cw_snapshot.snapshot.runtimes.container import Container
 
 _INITS = frozenset(
-    {"tini", "tini-static", "dumb-init", "catatonit", "docker-init", "podman-init", "cw-standby"}
+    {"tini", "tini-static", "dumb-init", "catatonit", "docker-init", "podman-init"}
+    | {"cw-standby", "cw-reaper"}
     | {"bwrap", "appinit", "sinit"}  # of sandboxes with a pid namespace
 )
 _SHORTEST_ID = 4

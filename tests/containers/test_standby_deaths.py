@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.protocol.barrier import RESTORE, TAKE
+from cw_snapshot.snapshot.kernel import tree
 from tests.containers.standbys import COUNT, Agent, counts, numbers
-from tests.engine import eventually
+from tests.engine import alive, eventually
 
 pytestmark = pytest.mark.root
 
@@ -85,3 +86,29 @@ def test_once_or_not_at_all(engine, podman, victim, moments):
             assert box.wait() == 75, box.logs()
         trial.strike(moment)
     trial.run().await_log("it is the newest")  # no death made a snapshot look bad
+
+
+@pytest.mark.parametrize("victim", ["cw-standby", "cw-reaper", "root"])
+def test_no_rank_survives_in_a_sandbox_without_a_pid_namespace(engine, bubblewrap, victim):
+    rank = "setsid sh -c 'setsid sleep 999 & echo running; wait'"
+    box = Agent(engine).run(bubblewrap, "llama", ["sh", "-c", f"(setsid sleep 999 &); {rank} & wait"])
+    box.await_log("running")
+    record, members = engine.store.running("llama"), tree.find(box.pid).living
+    os.kill(
+        {"cw-standby": box.pid, "cw-reaper": record.init, "root": record.root_pid}[victim], signal.SIGKILL
+    )
+    eventually("all have ended", lambda: not any(alive(member.pid) for member in members))
+    assert (box.wait(), engine.running()) == (137, [])
+
+
+def test_a_standby_that_is_not_pid_1_saves_and_resumes(engine, bubblewrap):
+    agent, counted = Agent(engine), []
+    for told, number, status in (("beginning", signal.SIGTERM, 75), ("goes on from", signal.SIGKILL, 137)):
+        box = agent.run(bubblewrap, "llama", COUNT, "--on-signal", "TERM", "--grace", "100s")
+        box.await_log(told)
+        assert counts(box), box.logs()
+        os.kill(box.pid, number)
+        assert box.wait() == status, box.logs()
+        eventually("it has ended", lambda: not engine.running())
+        counted += numbers(box)
+    assert counted == list(range(len(counted)))
