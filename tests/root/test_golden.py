@@ -6,11 +6,23 @@ import fcntl
 import os
 import shutil
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from tests.containers.runtimes import Podman
+from tests.containers.standbys import Agent, counts, numbers
 from tests.engine import Engine, consecutive
-from tests.root.golden.make import GOLDEN, JOB, LEAST_LINES, PLACE, key_of, put_program
+from tests.root.golden.make import (
+    GOLDEN,
+    JOB,
+    LEAST_LINES,
+    PLACE,
+    WRITTEN,
+    bare_container,
+    key_of,
+    put_program,
+)
 
 pytestmark = pytest.mark.root
 
@@ -41,3 +53,14 @@ def test_it_counts_on(place: None, engine: Engine, name: str) -> None:
     assert consecutive(lines)
     assert int(lines[0]) >= LEAST_LINES
     engine.assert_clean()
+
+
+def test_a_containers_job_counts_on(engine: Engine) -> None:
+    shutil.rmtree(engine.repository)
+    shutil.copytree(GOLDEN / "container", engine.repository)
+    with Podman() as podman:
+        box = Agent(engine).run(podman, JOB, [f"/{JOB}"], **bare_container(podman))
+        box.await_log("goes on from")
+        assert counts(box), box.logs()
+        assert numbers(box)[0] > LEAST_LINES
+        assert tuple(Path(f"/proc/{box.pid}/root", name).read_text() for name in WRITTEN) == WRITTEN

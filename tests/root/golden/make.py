@@ -1,6 +1,6 @@
 """Takes a golden snapshot in today's format, as root, from the project's folder:
 
-python -m tests.root.golden.make NAME [--encrypt]
+python -m tests.root.golden.make NAME [--encrypt] [--container]
 
 The key of an encrypted one is put beside it.
 """
@@ -11,11 +11,14 @@ import os
 import platform
 import shutil
 import sys
+from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 from cw_snapshot.cli.main import run
 from cw_snapshot.snapshot import containers, platform_facts
+from tests.containers.runtimes import Podman
 from tests.engine import Engine
 
 GOLDEN = Path(__file__).parent
@@ -24,13 +27,30 @@ PLACE = Path("/var/tmp/cw-snapshot-golden")
 JOB = "count"
 LEAST_LINES = 50
 """The job had counted so far, at least, when it was taken."""
+WRITTEN = ("note", "dev/shm/note")
+"""Files that its container had written. Each holds its own name."""
 
 
-def put_program() -> None:
+def put_program(folder: Path = PLACE) -> None:
     """Its mode is compared, and git keeps only a part of it."""
-    PLACE.mkdir()
-    shutil.copyfile(GOLDEN / JOB, PLACE / JOB)
-    (PLACE / JOB).chmod(0o755)
+    folder.mkdir()
+    shutil.copyfile(GOLDEN / JOB, folder / JOB)
+    (folder / JOB).chmod(0o755)
+
+
+def bare_container(podman: Podman) -> dict[str, Any]:
+    """How to run a container whose root is an overlay on nothing but the program."""
+    put_program(root := podman.folder / "bare")
+    return {"image": f"{root}:O", "options": ["--cap-drop=all", "--hostname=golden", "--rootfs"]}
+
+
+def _start_contained(podman: Podman) -> list[str]:
+    """Returns the options that name it for a take."""
+    box = podman.run([f"/{JOB}"], **bare_container(podman))
+    for name in WRITTEN:
+        Path(f"/proc/{box.pid}/root", name).write_text(name)
+    box.await_log(f"{LEAST_LINES}\n")
+    return ["--container", box.name]
 
 
 def key_of(name: str) -> Path:
@@ -38,31 +58,35 @@ def key_of(name: str) -> Path:
     return GOLDEN / f"{name}.key"
 
 
-def main(name: str, *, encrypt: bool) -> int:
+def main(name: str, *, encrypt: bool, contained: bool) -> int:
     put_program()
-    engine = Engine(PLACE)
+    engine, runtimes, where = Engine(PLACE), ExitStack(), []
     if encrypt:
         shutil.copyfile(engine.encrypt(), key_of(name))
     try:
-        # No environment, and no limit that another kernel may find too high.
-        engine.job(JOB, ["prlimit", "--nofile=1024", "env", "-i", PLACE / JOB])
-        engine.wait_lines(JOB, LEAST_LINES)
+        if contained:
+            where = _start_contained(runtimes.enter_context(Podman()))
+        else:
+            # No environment, and no limit that another kernel may find too high.
+            engine.job(JOB, ["prlimit", "--nofile=1024", "env", "-i", PLACE / JOB])
+            engine.wait_lines(JOB, LEAST_LINES)
         with (
             patch.dict(os.environ, engine.environment),
             patch.object(platform, "node", lambda: "golden"),
             # It uses none but those that every processor has.
             patch.object(platform_facts, "cpu_instructions", frozenset),
             patch.object(containers, "inside", bool),
-            patch.object(sys, "argv", ["cw-snapshot", "take", JOB, "--stop"]),
+            patch.object(sys, "argv", ["cw-snapshot", "take", JOB, "--stop", *where]),
         ):
             code = run()
         if code == 0:
             shutil.copytree(engine.repository, GOLDEN / name)
         return code
     finally:
+        runtimes.close()
         engine.clean_up()
         shutil.rmtree(PLACE)
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1], encrypt="--encrypt" in sys.argv[2:]))
+    sys.exit(main(sys.argv[1], encrypt="--encrypt" in sys.argv[2:], contained="--container" in sys.argv[2:]))
