@@ -96,13 +96,14 @@ def tree_text(tree: Mapping[str, Any]) -> str:
     return f"tree {tree['tree']}: {tree['from']} -> {tree['to']}" + (f" ({moved})" if moved else "")
 
 
-def _print_report(report: RestoreReport) -> None:
+def _print_report(report: RestoreReport, *, contained: bool) -> None:
     runs = f"job {report.job} runs again as incarnation {report.incarnation}"
     if report.in_cluster:
         click.echo("\n  ".join([f"{report.snapshot}: {runs}", *map(tree_text, report.trees)]))
         return
     facts = report.to_json()
-    click.echo(f"{runs}, pid {facts['pid']}, log {facts['log']}")
+    output = "output in the container's log" if contained else f"log {facts['log']}"
+    click.echo(f"{runs}, pid {facts['pid']}, {output}")
     parts = ", ".join(f"{name} {seconds:.2f} s" for name, seconds in facts["phase_seconds"].items())
     click.echo(f"  {size_text(facts['poured_bytes'])} restored: {parts}")
 
@@ -186,5 +187,5 @@ def restore_command(
         return
     for line in report.notes:
         note(f"note: {line}")
-    context.emit("restore", report.to_json(), lambda: _print_report(report))
+    context.emit("restore", report.to_json(), lambda: _print_report(report, contained=into is not None))
     context.hand_over(report)

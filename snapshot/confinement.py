@@ -56,6 +56,19 @@ def findings(needed: Mapping[str, Any], given: Rights) -> list[Finding]:
     return [Finding("container-rights", Severity.REFUSAL, what, line, fix) for line in lines]
 
 
+def beyond_us(needed: Mapping[str, Any], ours: Rights) -> list[Finding]:
+    """A refusal if the job has capabilities that our criu would lack, and so could not give back."""
+    if not (lacking := needed["capabilities"] & ~ours.reachable):
+        return []
+    what = "the job has capabilities that cw-snapshot itself lacks here"
+    fix = "add them to the container or service that runs the agent or this command"
+    return [
+        Finding(
+            "own-capabilities", Severity.REFUSAL, what, f"{lacking:#x} (`capsh --decode` names them)", fix
+        )
+    ]
+
+
 def tighten(folder: Path, given: Rights, filters: Sequence[bytes]) -> None:
     """Give every thread the placeholder's confinement.
 

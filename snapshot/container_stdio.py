@@ -17,6 +17,7 @@ from pathlib import Path
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.tree import Tree
 
 NULL = 3
@@ -46,7 +47,7 @@ def survey(tree: Tree, init: int) -> Stdio:
     found, table = Stdio(), b""
     with suppress(*_GONE):
         table = (procfs.PROC / str(tree.root.pid) / "mountinfo").read_bytes()
-    mounts = {int(line.split(b" ")[0]) for line in table.split(b"\n") if line}
+    mounts = {mount.id for mount in parse_mounts(table)}
     members = [member.pid for member in tree.living]
     for pid in dict.fromkeys([init, *members]):
         for descriptor, name, file in _from_outside(pid, mounts):

@@ -10,17 +10,16 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import os
-import re
 import weakref
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs, rights
+from cw_snapshot.snapshot.kernel.mounts import Mount, parse_mounts
 from cw_snapshot.snapshot.kernel.procfs import PROC
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot
 from cw_snapshot.snapshot.native import plugin_dir
@@ -39,26 +38,6 @@ _SYSTEM = (
     *(f"/etc/{name}" for name in ("ld.so.cache", "ld.so.preload", "nsswitch.conf", "alternatives", "criu")),
 )
 """The system's programs and libraries, and the files that say which of them are loaded."""
-_OCTAL = re.compile(rb"\\([0-7]{3})")
-
-
-@dataclass(frozen=True, slots=True)
-class Mount:
-    """One line of mountinfo (proc_pid_mountinfo(5))."""
-
-    device: str
-    source: str
-    """The folder of that device that is mounted."""
-    point: str
-
-
-def parse_mounts(mountinfo: bytes) -> list[Mount]:
-    """Mounts in the kernel's order. Only spaces and newlines separate: paths may hold any other byte."""
-
-    def text(field: bytes) -> str:
-        return os.fsdecode(_OCTAL.sub(lambda code: bytes([int(code[1], 8)]), field))
-
-    return [Mount(*map(text, line.split(b" ")[2:5])) for line in mountinfo.split(b"\n") if line]
 
 
 def inside() -> bool:
@@ -69,8 +48,9 @@ def inside() -> bool:
     them too.
     """
 
-    def root(pid: str) -> list[Mount]:
-        return [m for m in parse_mounts((PROC / pid / "mountinfo").read_bytes()) if m.point == "/"][-1:]
+    def root(pid: str) -> list[tuple[int, str]]:
+        mounts = parse_mounts((PROC / pid / "mountinfo").read_bytes())
+        return [(m.device, m.source) for m in mounts if m.point == "/"][-1:]
 
     if procfs.our_space() != _HOST_PIDS:
         return True

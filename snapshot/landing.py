@@ -159,6 +159,7 @@ class ContainerLanding(Landing):
     def findings(self) -> list[Finding]:
         with self._step("inspecting it"), self._descriptors():
             found = container_findings.obstacles(self._into.pid)
+        found += confinement.beyond_us(self._then["needs"], rights.of_process(os.getpid()))
         return [*found, *self._differences(), *confinement.findings(self._then["needs"], self._rights)]
 
     def _differences(self) -> Iterator[Finding]:

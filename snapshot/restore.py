@@ -243,7 +243,7 @@ class NodeRestore:
         skeleton.remove_images(self.images)
         self._describe(metadata)
 
-    def prepare(self, pour: PourFile, redirect_to: Path | None, tag: str) -> None:
+    def prepare(self, pour: PourFile, tag: str) -> None:
         """Repair the job's files and adapt the images to them."""
         self._close_sinks()
         self._need_trust(self._landing.images_need_trust(self.images, self.owner))

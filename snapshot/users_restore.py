@@ -24,6 +24,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, absolute
 from cw_snapshot.snapshot.files.restore import PourFile
 from cw_snapshot.snapshot.gpu_restore import restorer
+from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.trusted_paths import hold, look
 from cw_snapshot.snapshot.restore import NodeRestore
 
@@ -60,7 +61,7 @@ class _UsersRestore(NodeRestore):
     def owner(self) -> int:
         return self.uid
 
-    def prepare(self, pour: PourFile, redirect_to: Path | None, tag: str) -> None:
+    def prepare(self, pour: PourFile, tag: str) -> None:
         self._close_sinks()
         found = {*_of_tasks(self.images, self.uid), *_of_files(self.images, self.uid)}
         with suppress(FileNotFoundError):
@@ -68,7 +69,7 @@ class _UsersRestore(NodeRestore):
                 found.add(f"{self._output} is the log of another job now")
         if found:
             raise RestoreNeedsRootError(evidence=sorted(found))
-        super().prepare(pour, redirect_to, tag)
+        super().prepare(pour, tag)
 
     def skeleton(self) -> None:
         sockets = _disarm(self.images, self._status.parent.resolve())
@@ -185,8 +186,8 @@ def _disarm(folder: Path, on_disk: Path) -> dict[Path, tuple[int, int]]:
 def _without_links(pid: int) -> Iterator[None]:
     """No symbolic link works in a process's mount namespace, but those in /proc, which criu needs. After an
     error it stays so."""
-    mounts = (line.split(b" ") for line in Path(f"/proc/{pid}/mountinfo").read_bytes().splitlines())
-    always = [m[4].decode("unicode_escape").encode("latin-1") for m in mounts if b"nosymfollow" in m[5]]
+    mounts = parse_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes())
+    always = [os.fsencode(mount.point) for mount in mounts if "nosymfollow" in mount.flags]
     with Path(f"/proc/{pid}/ns/mnt").open("rb") as space, ThreadPoolExecutor(1) as inside:
         inside.submit(_enter, space.fileno()).result()
         inside.submit(_set_links, b"/", False, _AT_RECURSIVE).result()

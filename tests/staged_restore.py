@@ -89,7 +89,7 @@ def rebuild(node: NodeRestore, root: int, first: Copy) -> dict[str, Any]:
     node.renew(last.metadata)
     last.put_images(node)
     node.plan(FilePolicy.REFUSE)
-    node.prepare(lambda *_: None, None, "test")
+    node.prepare(lambda *_: None, "test")
     send(0)
     request = CriuSession.request
     CriuSession.request = lambda *words: (request(*words), send(1))

@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import ctypes
 import os
-import re
 import subprocess
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel.mounts import Mount, visible_to
 from cw_snapshot.snapshot.native import tool
 
 _KERNELS_OWN = frozenset(
@@ -49,7 +48,6 @@ _LEFT_ALONE = ("/dev", "/proc", "/sys")
 _SHARED_MEMORY = Path("/dev/shm")
 _MS_RDONLY, _MS_REMOUNT, _MS_BIND = 1, 32, 4096
 _MNT_DETACH = 2
-_OCTAL = re.compile(r"\\([0-7]{3})")
 
 
 class NotIsolatedError(CwError):
@@ -66,25 +64,6 @@ class Cover(Enum):
 
     OVERLAY = "overlay"
     READ_ONLY = "read-only"
-
-
-@dataclass(frozen=True, slots=True)
-class Mount:
-    """One line of /proc/self/mountinfo."""
-
-    point: str
-    kind: str
-
-
-def parse_mounts(text: str) -> list[Mount]:
-    """The visible mounts: the last one at each mount point."""
-    found: dict[str, Mount] = {}
-    for line in text.splitlines():
-        before, _, after = line.partition(" - ")
-        point = _OCTAL.sub(lambda code: chr(int(code[1], 8)), before.split()[4])
-        found.pop(point, None)
-        found[point] = Mount(point, after.split()[0])
-    return [*found.values()]
 
 
 def places(mounts: Iterable[Mount], roots: Iterable[str]) -> list[str]:
@@ -107,7 +86,7 @@ def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, Cover]:
     :raises NotIsolatedError: one can't be.
     """
     roots = [entry.path for entry in os.scandir("/") if entry.is_dir(follow_symlinks=False)]
-    found = places(parse_mounts(Path("/proc/self/mountinfo").read_text()), roots)
+    found = places(visible_to(os.getpid()).values(), roots)
     covers: dict[str, Cover] = {}
     with ExitStack() as stack:
 

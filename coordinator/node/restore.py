@@ -197,7 +197,7 @@ class RestoreWork(Work):
             finally:
                 sink.close()
 
-        node.prepare(pour, self._order.redirect_to, self._order.snapshot)
+        node.prepare(pour, self._order.snapshot)
         if families:
             alone = self._head_start.paused() if self._head_start else nullcontext()
             with node.family_sinks(families) as sinks, alone:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import re
 import stat
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 
 from cw_snapshot.snapshot.files.records import KERNEL_S_OWN
+from cw_snapshot.snapshot.kernel.mounts import Mount, parse_mounts
 from cw_snapshot.snapshot.kernel.procfs import PROC
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.trusted_paths import ForeignLinkError, look
@@ -20,29 +19,6 @@ _RUNTIME_S_SHM = re.compile(r"/(userdata|mounts|sandboxes/[^/]+)/shm$")
 _EMPTY_DIR = "/kubernetes.io~empty-dir/"
 _CARRIED_EMPTY_DIRS = (_SHM, "/tmp", "/var/tmp")
 """Elsewhere an emptyDir tends to hold a data set, or credentials that the new pod gets afresh."""
-_OCTAL = re.compile(rb"\\([0-3][0-7]{2})")
-
-
-@dataclass(frozen=True, slots=True)
-class Mount:
-    """One line of mountinfo (proc_pid_mountinfo(5))."""
-
-    device: str
-    source: str
-    """The folder of that device that is mounted."""
-    point: str
-    writable: bool
-    type: str
-
-
-def mounts_in(mountinfo: bytes) -> list[Mount]:
-    """Mounts in the kernel's order."""
-    found = []
-    for line in filter(None, mountinfo.split(b"\n")):
-        words = [os.fsdecode(_OCTAL.sub(lambda code: bytes([int(code[1], 8)]), w)) for w in line.split(b" ")]
-        device, source, point, options = words[2:6]
-        found.append(Mount(device, source, point, options[:2] == "rw", words[words.index("-", 6) + 1]))
-    return found
 
 
 def is_within(path: str, folder: str) -> bool:
@@ -69,16 +45,16 @@ class Areas:
         self.points = set(visible)
         """Where one mount or area ends and another begins."""
         self.carried: list[str] = []
-        self.in_memory = {point for point, mount in visible.items() if mount.type == "tmpfs"}
+        self.in_memory = {point for point, mount in visible.items() if mount.kind == "tmpfs"}
         self.left_out: list[str] = []
         """Writable places that are not carried, though they may vanish with the container."""
         self.own_dev = False
         """Whether /dev is a tmpfs of this container's."""
         for point, mount in sorted(visible.items()):
-            if not mount.writable or point.startswith(KERNEL_S_OWN):
+            if mount.read_only or point.startswith(KERNEL_S_OWN):
                 continue
             outside = [other.point for other in host if other.device == mount.device]
-            if any(_EMPTY_DIR in path for path in (outside if mount.type == "tmpfs" else [mount.source])):
+            if any(_EMPTY_DIR in path for path in (outside if mount.kind == "tmpfs" else [mount.source])):
                 (self.carried if point in _CARRIED_EMPTY_DIRS else self.left_out).append(point)
             elif point == "/dev":
                 self.own_dev = _is_private(mount, outside)
@@ -97,17 +73,17 @@ class Areas:
 
 
 def _is_private(mount: Mount, outside: Collection[str]) -> bool:
-    if (mount.type, mount.source) != ("tmpfs", "/") or _SHM in outside:
+    if (mount.kind, mount.source) != ("tmpfs", "/") or _SHM in outside:
         return False
     return not outside or (mount.point == _SHM and any(map(_RUNTIME_S_SHM.search, outside)))
 
 
 def of_container(root: ContainerRoot) -> Areas:
     """The areas of a running container."""
-    host = mounts_in((PROC / "self/mountinfo").read_bytes())
+    host = parse_mounts((PROC / "self/mountinfo").read_bytes())
     with suppress(OSError):  # we may be in a pod ourselves
-        host += mounts_in((PROC / "1/mountinfo").read_bytes())
-    mounts = mounts_in(root.mountinfo)
+        host += parse_mounts((PROC / "1/mountinfo").read_bytes())
+    mounts = parse_mounts(root.mountinfo)
     areas = Areas(mounts, host, overlay=root.upper is not None)
     devices = {mount.point: mount.device for mount in mounts}
 
@@ -115,7 +91,7 @@ def of_container(root: ContainerRoot) -> Areas:
         """A later mount may hide it."""
         with suppress(FileNotFoundError, NotADirectoryError, ForeignLinkError):
             seen = look(point, root)
-            same = devices[innermost(point, devices)] == f"{os.major(seen.st_dev)}:{os.minor(seen.st_dev)}"
+            same = devices[innermost(point, devices)] == seen.st_dev
             return stat.S_ISDIR(seen.st_mode) and (same or point not in areas.in_memory)
         return False
 

@@ -16,6 +16,7 @@ from blake3 import blake3
 
 from cw_snapshot.snapshot.criu.images import O_ACCMODE
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE, Descriptor, Mapping
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
@@ -136,13 +137,7 @@ def tmpfs_devices(pid: int) -> set[int]:
 
 
 def _tmpfs_in(mountinfo: bytes) -> set[int]:
-    found = set()
-    for line in os.fsdecode(mountinfo).split("\n"):
-        fields = line.split(" ")
-        if "-" in fields and fields[fields.index("-") + 1] == "tmpfs":
-            major, minor = fields[2].split(":")
-            found.add(os.makedev(int(major), int(minor)))
-    return found
+    return {mount.device for mount in parse_mounts(mountinfo) if mount.kind == "tmpfs"}
 
 
 @dataclass(frozen=True, slots=True)

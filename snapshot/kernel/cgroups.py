@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.mounts import parse_mounts
+from cw_snapshot.snapshot.kernel.namespaces import visiting
 
 _UNLIMITED = 1 << 62
 """Version 1 writes LONG_MAX rounded down to pages for "no limit"."""
@@ -74,15 +76,33 @@ class Hierarchy:
 
 def hierarchies(mountinfo: str) -> list[Hierarchy]:
     """The hierarchies in a text like /proc/PID/mountinfo (proc(5))."""
-    found = []
-    for line in mountinfo.splitlines():
-        before, _, after = line.partition(" - ")
-        kind, _, options = after.partition(" ")
-        if kind in ("cgroup", "cgroup2"):
-            fields = before.split(" ")
-            version, controllers = (2, "") if kind == "cgroup2" else (1, options.partition(" ")[2])
-            found.append(Hierarchy(version, frozenset(controllers.split(",")), fields[3], Path(fields[4])))
-    return found
+    versions = {"cgroup": 1, "cgroup2": 2}
+    return [
+        Hierarchy(version, frozenset(m.options if version == 1 else ()), m.source, Path(m.point))
+        for m in parse_mounts(os.fsencode(mountinfo))
+        if (version := versions.get(m.kind))
+    ]
+
+
+def _mounted() -> list[Hierarchy]:
+    return hierarchies(os.fsdecode((procfs.PROC / "self/mountinfo").read_bytes()))
+
+
+@contextmanager
+def as_on_node() -> Iterator[list[Hierarchy]]:
+    """Let the calling thread see groups as the node does, if it may. Yields the mounted hierarchies.
+
+    With version 2, runtimes give an agent's container a cgroup namespace. There the node's mount and other
+    containers' groups have paths like /../.., and no process can be moved into them (cgroup_namespaces(7);
+    cgroups(7), nsdelegate). With `hostPID`, pid 1 has the node's namespace.
+    """
+    mounted = _mounted()
+    with ExitStack() as visit:
+        if any(".." in hierarchy.root.split("/") for hierarchy in mounted):
+            with suppress(PermissionError, FileNotFoundError):
+                visit.enter_context(visiting("cgroup", procfs.PROC / "1/ns/cgroup"))
+                mounted = _mounted()
+        yield mounted
 
 
 def group_folders(controller: str, mounted: Iterable[Hierarchy], membership: str) -> list[Path]:
@@ -114,12 +134,12 @@ def group_folders(controller: str, mounted: Iterable[Hierarchy], membership: str
 def folders(pids: Iterable[int], controller: str) -> list[Path]:
     """The groups of some processes and their ancestors, each one once, the innermost first. Processes that
     have exited are left out."""
-    mounted = hierarchies((procfs.PROC / "self/mountinfo").read_text())
     found: set[Path] = set()
-    for pid in pids:
-        with suppress(OSError):
-            membership = (procfs.PROC / str(pid) / "cgroup").read_text()
-            found.update(group_folders(controller, mounted, membership))
+    with as_on_node() as mounted:
+        for pid in pids:
+            with suppress(OSError):
+                membership = (procfs.PROC / str(pid) / "cgroup").read_text()
+                found.update(group_folders(controller, mounted, membership))
     return sorted(found, key=lambda folder: -len(folder.parts))
 
 
@@ -201,17 +221,17 @@ def join(member: int, pids: Iterable[int]) -> None:
 
     :raises OSError: a group is out of our sight or read-only, or a process has exited.
     """
-    mounted = hierarchies((procfs.PROC / "self/mountinfo").read_text())
-    wanted = _membership(member)
-    for pid in pids:
-        for line in wanted - _membership(pid):
-            if not line.isprintable():  # users can name groups, and one line must not pass for two
-                raise OSError(errno.EINVAL, "its name has control characters", line)
-            if not (places := group_folders(line.split(":")[1].split(",")[0], mounted, line)):
-                raise FileNotFoundError(
-                    errno.ENOENT, "not mounted here, or in another cgroup namespace", line
-                )
-            (places[0] / "cgroup.procs").write_text(str(pid))
+    with as_on_node() as mounted:
+        wanted = _membership(member)
+        for pid in pids:
+            for line in wanted - _membership(pid):
+                if not line.isprintable():  # users can name groups, and one line must not pass for two
+                    raise OSError(errno.EINVAL, "its name has control characters", line)
+                if not (places := group_folders(line.split(":")[1].split(",")[0], mounted, line)):
+                    raise FileNotFoundError(
+                        errno.ENOENT, "not mounted here, or in another cgroup namespace", line
+                    )
+                (places[0] / "cgroup.procs").write_text(str(pid))
 
 
 def _membership(pid: int) -> set[str]:

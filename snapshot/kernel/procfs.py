@@ -14,6 +14,7 @@ from functools import cache
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 
 PROC = Path("/proc")
 _READ_BYTES = 1 << 14
@@ -272,11 +273,10 @@ def blocked_calls(pid: int) -> Iterator[tuple[int, list[int]]]:
 def mount_points(pid: int) -> dict[int, list[str]]:
     """Where a process sees each file system, by device number."""
     with _gone_as(pid):
-        lines = _read(f"/proc/{pid}/mountinfo").split(b"\n")[:-1]
+        mounts = parse_mounts(_read(f"/proc/{pid}/mountinfo"))
     found: dict[int, list[str]] = {}
-    for fields in (line.split(b" ") for line in lines):
-        point = re.sub(rb"\\([0-3][0-7]{2})", lambda octal: bytes([int(octal[1], 8)]), fields[4])
-        found.setdefault(os.makedev(*map(int, fields[2].split(b":"))), []).append(os.fsdecode(point))
+    for mount in mounts:
+        found.setdefault(mount.device, []).append(mount.point)
     return found
 
 

@@ -72,7 +72,7 @@ class _Rebuild(NodeRestore):
             if d.creates and d.act is not Act.REDIRECT
         ]
         try:
-            self.prepare(files.pour, None, self._name)
+            self.prepare(files.pour, self._name)
         finally:
             for one in set(coming):
                 with suppress(OSError):

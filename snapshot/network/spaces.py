@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import ctypes
 import json
-import os
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import BinaryIO
 
+from cw_snapshot.snapshot.kernel.namespaces import visiting
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.native import tool
-
-_CLONE_NEWNET = 0x40000000
 
 
 @contextmanager
@@ -31,23 +27,9 @@ def network_of(pid: int) -> Iterator[None]:
         yield
 
 
-@contextmanager
-def network_at(path: Path) -> Iterator[None]:
+def network_at(path: Path) -> AbstractContextManager[None]:
     """Like :func:`network_of`, for a namespace's file."""
-    with path.open("rb") as theirs, (PROC / "thread-self/ns/net").open("rb") as ours:
-        if os.path.sameopenfile(theirs.fileno(), ours.fileno()):
-            yield
-            return
-        try:
-            _enter(theirs)
-            yield
-        finally:
-            _enter(ours)
-
-
-def _enter(space: BinaryIO) -> None:
-    if ctypes.CDLL(None, use_errno=True).setns(space.fileno(), _CLONE_NEWNET):
-        raise OSError(ctypes.get_errno(), "the network namespace can't be entered")
+    return visiting("net", path)
 
 
 def addresses() -> dict[str, list[str]]:

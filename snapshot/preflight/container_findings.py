@@ -9,6 +9,7 @@ from contextlib import suppress
 from cw_snapshot.snapshot import containers
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs, rights, symlink_ban
+from cw_snapshot.snapshot.kernel.namespaces import visiting
 from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
 from cw_snapshot.snapshot.kernel.procfs import PROC
 from cw_snapshot.snapshot.runtimes import bundles
@@ -17,6 +18,7 @@ _OWN_IDS = (
     "run it with your own uid and no capabilities (pyxis: --no-container-remap-root; Apptainer: without "
     "--fakeroot), or in a container without a user namespace"
 )
+_SYSV = {"sem": "semaphore set", "msg": "message queue", "shm": "shared memory segment"}
 
 
 def obstacles(pid: int) -> list[Finding]:
@@ -89,6 +91,9 @@ def findings(init: int, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
                 f"pid {init}",
                 "drop that capability; or, if you trust the container, use `--force` and `restore --trust`",
             )
+    if facts and facts[0].own_ipc:
+        with suppress(OSError):  # it has exited, or the kernel has no SysV IPC
+            yield from _about_sysv(facts[0].member.pid)
     for one in facts:
         if one.own_ipc and (segments := [m.name for m in one.mappings if m.name.startswith("/SYSV")]):
             yield Finding(
@@ -98,3 +103,13 @@ def findings(init: int, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
                 f"{one.who} {segments[0]}",
                 "use POSIX shared memory (UCX_TLS=tcp,self,posix)",
             )
+
+
+def _about_sysv(pid: int) -> list[Finding]:
+    """Only warnings: the kernel does not say who holds an id, and a pod's containers share the namespace."""
+    with visiting("ipc", PROC / f"{pid}/ns/ipc"):  # the tables show the reader's (proc_sysvipc(5))
+        tables = {kind: (PROC / "sysvipc" / kind).read_text().splitlines()[1:] for kind in _SYSV}
+    what = "the container's SysV IPC objects are not carried: a restored job that uses one gets EINVAL"
+    fix = "`ipcs` in the container lists them; if they are the job's, use POSIX semaphores, pipes or /dev/shm"
+    lines = [f"{len(rows)} {_SYSV[kind]}(s)" for kind, rows in tables.items() if rows]
+    return [Finding("sysv-left", Severity.WARNING, what, line, fix) for line in lines]

@@ -162,8 +162,9 @@ def _about_target(target: str, evidence: str) -> Iterator[Finding]:
             "io-uring",
             "io_uring can't be dumped (checkpoint-restore/criu#2131)",
             evidence,
-            "start the job with `cw-snapshot run`, without --allow-io-uring, which makes libraries fall back "
-            "to epoll; for torch's TCPStore alone USE_LIBUV=0 is enough",
+            "start the job with `cw-snapshot run` (in a container: behind cw-standby), without "
+            "--allow-io-uring, or deny io_uring_setup in the container's seccomp profile; libraries then "
+            "fall back to epoll",
         )
     elif target.startswith("/dev/infiniband/"):
         yield _refuse(

@@ -8,10 +8,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.runtimes import containerd, mounts
+from cw_snapshot.snapshot.kernel import mounts, procfs
+from cw_snapshot.snapshot.runtimes import containerd
 from cw_snapshot.snapshot.runtimes.bundles import Bundle, docker_record
-from cw_snapshot.snapshot.runtimes.container import Container, Volume
+from cw_snapshot.snapshot.runtimes.container import Container, Volume, is_runtimes_own
 
 _CPU_PERIOD = 100_000
 """Microseconds; the kernel's default."""
@@ -52,7 +52,7 @@ def volumes(config: dict[str, Any]) -> tuple[Volume, ...]:
     for mount in config.get("mounts", ()):
         options = {mount.get("type"), *mount.get("options", ())}
         point = os.path.normpath("/" + mount["destination"].lstrip("/"))
-        if options & {"bind", "rbind"} and not mounts.is_runtimes_own(point):
+        if options & {"bind", "rbind"} and not is_runtimes_own(point):
             found[point] = Volume(point, mount["source"], "ro" in options)
     return tuple(found[point] for point in sorted(found))
 
@@ -71,7 +71,7 @@ def limits(config: dict[str, Any]) -> dict[str, float]:
 def _upper(bundle: Bundle) -> Path | None:
     """From the monitor's mounts: a container can mount an overlay of its own, with any words for options."""
     monitor = bundle.monitor
-    mount = mounts.of(monitor.pid).get(monitor.resolve(bundle.folder / bundle.config["root"]["path"]))
+    mount = mounts.visible_to(monitor.pid).get(monitor.resolve(bundle.folder / bundle.config["root"]["path"]))
     if mount is None or not mount.upper:
         return None
     # With many layers, podman shortens the options to paths relative to the folder of all layers.

@@ -163,7 +163,8 @@ def _reading(pid: int) -> Iterator[None]:
 
 def _checked(found: Container) -> Container:
     """A pod chooses its uid freely, so it must never pass for a container of that user."""
-    ours, theirs = _groups(os.getpid()), _groups(found.init)
+    with cgroups.as_on_node():
+        ours, theirs = _groups(os.getpid()), _groups(found.init)
     if not found.pod and any("kubepods" in str(path) and path != ours[n] for n, path in theirs.items()):
         raise UnknownContainerError(pid=found.init, why="it is in a pod that no known runtime claims")
     return found
@@ -188,7 +189,7 @@ def _groups(pid: int) -> dict[str, PurePosixPath]:
 
 
 def _is_below(pid: int, group: str) -> bool:
-    with suppress(OSError):
+    with suppress(OSError), cgroups.as_on_node():
         places = [*_groups(pid).values(), *cgroups.folders([pid], "memory"), *cgroups.folders([pid], "pids")]
         return any(place.is_relative_to(group) for place in places)
     return False

@@ -9,11 +9,10 @@ import sys
 from contextlib import ExitStack, suppress
 from itertools import takewhile
 
-from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import mounts, procfs
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
-from cw_snapshot.snapshot.runtimes import mounts
 from cw_snapshot.snapshot.runtimes.bundles import program_of
-from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container, Volume
+from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container, Volume, is_runtimes_own
 
 _NS_GET_PARENT, _NS_GET_OWNER_UID = 0xB702, 0xB704
 """ioctl_nsfs(2)."""
@@ -68,9 +67,9 @@ def _placeholder_of(pid: int) -> int | None:
 def _volumes(pid: int) -> tuple[Volume, ...]:
     """Without the mounts within them, which come along and differ between nodes."""
     found: list[Volume] = []
-    for point, mount in sorted(mounts.of(pid).items()):
+    for point, mount in sorted(mounts.visible_to(pid).items()):
         within = any(point.startswith(f"{volume.destination}/") for volume in found)
-        if not within and not mounts.is_runtimes_own(point) and (mount.kind, mount.source) != ("tmpfs", "/"):
+        if not within and not is_runtimes_own(point) and (mount.kind, mount.source) != ("tmpfs", "/"):
             found.append(Volume(point, mount.source, mount.read_only))
     return tuple(found)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,7 @@ from tests import fake_gpu
 from tests.build import compile_c
 from tests.containers.image import JOBS, OTHER_IMAGE
 from tests.containers.runtimes import Box, Bubblewrap, Podman, Runtime, as_user, sandbox
-from tests.engine import Engine, alive, consecutive, eventually
+from tests.engine import COMMAND, Engine, alive, consecutive, eventually
 from tests.root.test_kill_table import DIE, die, sockets_in_repair, zombies
 
 pytestmark = pytest.mark.root
@@ -92,7 +93,7 @@ def test_a_job_goes_through_two_new_containers(
     first = 0
     for last in (False, True):
         box = start(runtime, WAITS, user=user)
-        engine.ok(*into(box))
+        assert "output in the container's log" in engine.ok(*into(box)).out
         first, earlier = int(counts(box)[0]), first
         assert first > earlier
         root, init = engine.root("job"), engine.store.running("job").init
@@ -221,6 +222,16 @@ def test_containers_that_do_not_fit_are_refused(engine: Engine, podman: Podman) 
     )
     refused(engine, into(tracer), "CAP_SYS_PTRACE")
     refused(engine, ["take", "--pid", str(tracer.pid)], "CAP_SYS_PTRACE")
+
+
+def test_what_a_restore_would_lack_is_named_beforehand(engine: Engine, podman: Podman) -> None:
+    box = start(podman, ["sh", "-c", f"ipcmk -S 1 -Q >/dev/null && exec {' '.join(PAIR)}"])
+    warned = " ".join(engine.ok(*taking(box), "--stop").err.split())
+    assert "1 semaphore set" in warned and "1 message queue" in warned, warned
+    weaker = ["setpriv", "--bounding-set=-setfcap", "--inh-caps=-setfcap", COMMAND]
+    words = [*weaker, *into(start(podman, WAITS)), "--plan"]
+    done = subprocess.run(words, env=engine.environment, capture_output=True, text=True)
+    assert (done.returncode, "0x80000000" in done.stderr) == (3, True), done.stderr
 
 
 def test_a_stricter_container_confines_the_job(engine: Engine, podman: Podman) -> None:

@@ -12,7 +12,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from cw_snapshot.snapshot.runtimes import mounts
+from cw_snapshot.snapshot.kernel import mounts
 
 # Short, for sockets; not in /tmp, which may be a file system that can't hold an overlay's upper folder.
 _YARDS = Path("/var/tmp/cw-boxes")
@@ -60,8 +60,8 @@ def _clear(folder: Path, seconds: float) -> None:
                     os.kill(pid, signal.SIGKILL)
                 group.rmdir()
         time.sleep(0.01)
-    for point in sorted(mounts.of(os.getpid()), reverse=True):
+    for point in sorted(mounts.visible_to(os.getpid()), reverse=True):
         if point.startswith(f"{folder}/"):
             subprocess.run(["umount", "--lazy", point], capture_output=True)
-    if not any(point.startswith(f"{folder}/") for point in mounts.of(os.getpid())):
+    if not any(point.startswith(f"{folder}/") for point in mounts.visible_to(os.getpid())):
         shutil.rmtree(folder, ignore_errors=True)

@@ -50,7 +50,7 @@ def refused(engine: Engine, job: str, *words: str) -> str:
 
 def test_io_uring_is_refused_with_pid_descriptor_and_fix(engine: Engine) -> None:
     engine.job("ring", [sys.executable, "-u", "-c", IO_URING + COUNT], "--allow-io-uring")
-    refused(engine, "ring", "io_uring", "fd 3", f"pid {engine.root('ring')}", "cw-snapshot run")
+    refused(engine, "ring", "io_uring", "fd 3", f"pid {engine.root('ring')}", "cw-snapshot run", "cw-standby")
 
 
 def test_io_uring_does_not_exist_for_a_job(engine: Engine) -> None:

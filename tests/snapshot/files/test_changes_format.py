@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.files.areas import Areas, mounts_in
+from cw_snapshot.snapshot.files.areas import Areas
 from cw_snapshot.snapshot.files.carried import CarriedBytes
 from cw_snapshot.snapshot.files.changes_format import (
     ChangesUnreadableError,
@@ -21,6 +21,7 @@ from cw_snapshot.snapshot.files.changes_format import (
     encode,
     streams_of,
 )
+from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 
 GOLDEN = Path(__file__).with_name("changes-1.jsonl").read_bytes()
 AREAS = ["/", "/dev/shm"]
@@ -103,6 +104,11 @@ EMPTY_DIR = "/var/lib/kubelet/pods/u/volumes/kubernetes.io~empty-dir/v"
     ],
 )
 def test_which_mounts_are_carried(mount: str, on_host: str, carried: list[str], left_out: list[str]) -> None:
-    host = mounts_in(f"2 1 0:9 / {on_host} rw - any x rw\n".encode()) if on_host else []
-    areas = Areas(mounts_in(f"5 4 0:9 {mount} x rw\n".encode()), host, overlay=False)
+    host = parse_mounts(f"2 1 0:9 / {on_host} rw - any x rw\n".encode()) if on_host else []
+    areas = Areas(parse_mounts(f"5 4 0:9 {mount} x rw\n".encode()), host, overlay=False)
     assert (areas.carried, areas.left_out) == (carried, left_out)
+
+
+def test_nothing_is_left_behind_on_a_read_only_overlay() -> None:
+    apptainers = parse_mounts(b"5 4 0:9 / / rw,nodev unbindable - overlay overlay ro,lowerdir=/a:/b\n")
+    assert not Areas(apptainers, [], overlay=False).left_out

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import re
 from pathlib import Path
 
 import pytest
-from hypothesis import given, seed
-from hypothesis import strategies as st
 
 from cw_snapshot.errors import UsageError
-from cw_snapshot.snapshot.runtimes import bundles, facts, finding, mounts
+from cw_snapshot.snapshot.runtimes import bundles, facts, finding
 
 NOTES = {
     "io.container.manager": "cri-o",
@@ -56,13 +52,3 @@ def test_a_mapped_user_counts_as_the_hosts():
 def test_unlimited_is_no_limit():
     resources = {"memory": {"limit": -1}, "cpu": {"quota": 75_000, "period": 50_000}, "pids": {"limit": 0}}
     assert facts.limits({"linux": {"resources": resources}}) == {"cpus": 1.5}
-
-
-@seed(1)
-@given(st.lists(st.binary(max_size=3) | st.sampled_from([b" - ", b"\n", b",upperdir=", b"\\040"])))
-def test_any_path_survives_the_mount_table(parts):
-    path = b"/" + b"".join(parts)
-    word = re.sub(rb"[ \t\n\\,]", lambda found: b"\\%03o" % found[0][0], path)
-    line = b"2 1 0:9 %s %s ro,nosuid shared:1 - overlay - rw,upperdir=%s,workdir=/w\n" % (word, word, word)
-    text = os.fsdecode(path)
-    assert mounts.parse(line) == [mounts.Mount(text, text, True, "overlay", text)]

@@ -1,0 +1,65 @@
+"""The mount table of a process (proc_pid_mountinfo(5))."""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+
+_OCTAL = re.compile(rb"\\([0-3][0-7]{2})")
+
+
+@dataclass(frozen=True, slots=True)
+class Mount:
+    """One line of the table."""
+
+    id: int
+    device: int
+    source: str
+    """The folder of that device that is mounted."""
+    point: str
+    flags: tuple[str, ...]
+    """Of this mount."""
+    kind: str
+    options: tuple[str, ...]
+    """Of its file system."""
+
+    @property
+    def read_only(self) -> bool:
+        """An overlay without an upper folder says so only in its options."""
+        return "ro" in (self.flags[0], self.options[0])
+
+    @property
+    def upper(self) -> str:
+        """An overlay's upper folder, in the words of whoever mounted it."""
+        named = dict(option.partition("=")[::2] for option in self.options)
+        return named.get("upperdir", "") if self.kind == "overlay" else ""
+
+
+def _text(field: bytes) -> str:
+    if b"\\" in field:
+        field = _OCTAL.sub(lambda code: bytes([int(code[1], 8)]), field)
+    return os.fsdecode(field)
+
+
+@lru_cache(maxsize=4)  # a node's table is long, and the pause reads again what preflight has read
+def parse_mounts(table: bytes) -> tuple[Mount, ...]:
+    """Mounts in the kernel's order: of two on one point, the later hides the earlier.
+
+    Only spaces and newlines separate: paths may hold any other byte.
+    """
+    found = []
+    for line in filter(None, table.split(b"\n")):
+        before, after = (half.split(b" ") for half in line.split(b" - ", 1))
+        device = os.makedev(*map(int, before[2].split(b":")))
+        source, point, kind = map(_text, (before[3], before[4], after[0]))
+        flags, options = (tuple(map(_text, field.split(b","))) for field in (before[5], after[2]))
+        found.append(Mount(int(before[0]), device, source, point, flags, kind, options))
+    return tuple(found)
+
+
+def visible_to(pid: int) -> dict[str, Mount]:
+    """What a process sees, by mount point."""
+    return {mount.point: mount for mount in parse_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes())}

@@ -1,0 +1,35 @@
+"""Working in another namespace for a moment."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO, Literal
+
+_FLAGS = {"net": 0x40000000, "ipc": 0x08000000, "cgroup": 0x02000000}
+"""linux/sched.h: the kinds that one thread of several can enter and leave."""
+
+
+@contextmanager
+def visiting(kind: Literal["net", "ipc", "cgroup"], path: Path) -> Iterator[None]:
+    """Put the calling thread, and the programs that it starts, into the namespace at `path`.
+
+    :raises OSError: it is gone, or we lack CAP_SYS_ADMIN.
+    """
+    with path.open("rb") as theirs, Path("/proc/thread-self/ns", kind).open("rb") as ours:
+        if os.path.sameopenfile(theirs.fileno(), ours.fileno()):
+            yield
+            return
+        try:
+            _enter(kind, theirs)
+            yield
+        finally:
+            _enter(kind, ours)
+
+
+def _enter(kind: str, space: BinaryIO) -> None:
+    if ctypes.CDLL(None, use_errno=True).setns(space.fileno(), _FLAGS[kind]):
+        raise OSError(ctypes.get_errno(), f"the {kind} namespace can't be entered")
