@@ -75,6 +75,7 @@ def explain_command(
 def _explain(context: Context, only: str | None, picture: Path | None, file: Path) -> None:
     from cw_snapshot.coordinator.allocation import Ends
     from cw_snapshot.coordinator.policy import clocks, explain, finding, memory, reading
+    from cw_snapshot.coordinator.policy.charts import Charts
     from cw_snapshot.coordinator.policy.runner import runner_works
     from cw_snapshot.coordinator.policy.settings import settings_of
     from cw_snapshot.snapshot.kernel.procfs import boot_id
@@ -88,7 +89,10 @@ def _explain(context: Context, only: str | None, picture: Path | None, file: Pat
         raise UsageError(what=f"no job {only} runs here")
     repository = replace(context, settings=settings).repository()
     known = memory.Memory(settings.state_dir, boot_id())
-    found = explain.explain(document, jobs, lambda job: known.of(job, now, runs=True), repository, now)
+    charts = Charts(settings.state_dir, boot_id())
+    found = explain.explain(
+        document, jobs, lambda job: known.of(job, now, runs=True), repository, now, charts
+    )
     if picture is not None:
         _plot(picture, found)
     works = runner_works(settings.state_dir)

@@ -39,6 +39,8 @@ def run_command(
 ) -> None:
     """Take snapshots according to the policy FILE, until SIGTERM.
 
+    Where FILE says so, also recover jobs that lose a node, and move jobs off sick nodes.
+
     The runner reloads FILE when it changes or on SIGHUP. If the new file has an error, the runner reports it
     and keeps the previous policies. SIGUSR1 announces that this node will be preempted: it starts an
     immediate take of every job whose policy has the on_signal trigger. The log goes to stderr; --json has no
@@ -52,8 +54,12 @@ def run_command(
     from cw_snapshot.cli.policy_page import PageServer
     from cw_snapshot.coordinator.allocation import Ends
     from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
+    from cw_snapshot.coordinator.policy.cached import CachedTakes
+    from cw_snapshot.coordinator.policy.case import Shared
+    from cw_snapshot.coordinator.policy.charts import Charts
     from cw_snapshot.coordinator.policy.document import PolicyDocument
     from cw_snapshot.coordinator.policy.finding import running_jobs
+    from cw_snapshot.coordinator.policy.healer import Healer
     from cw_snapshot.coordinator.policy.memory import Memory
     from cw_snapshot.coordinator.policy.metrics import Metrics
     from cw_snapshot.coordinator.policy.pod_facts import PodFacts
@@ -66,14 +72,18 @@ def run_command(
     context.store()
     settings = context.settings
     _try_store(settings_of(read_policy(file, obeyed=True), settings))
-    numbers, ends = Metrics(metrics_file), Ends()
+    shared = Shared(Charts(settings.state_dir, boot_id()), note)
+    healer, ends = Healer(settings, shared), Ends()
+    numbers = Metrics(metrics_file, shared.cases.values(), CachedTakes(settings.state_dir).newest)
     server: PageServer | None = None
 
     def work_for(document: PolicyDocument) -> RealWork:
         current = settings_of(document, settings)
         if server is not None:
             server.show(current)
-        return RealWork(current, context.config, note)
+        work = RealWork(current, context.config, note)
+        healer.follow(document, work)
+        return work
 
     around = Surroundings(
         find_jobs=partial(running_jobs, settings, ends=ends, pods=PodFacts()),
@@ -81,6 +91,7 @@ def run_command(
         memory=Memory(settings.state_dir, boot_id()),
         tell=note,
         metrics=numbers.update,
+        healer=healer,
     )
 
     async def work() -> None:

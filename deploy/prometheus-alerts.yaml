@@ -32,3 +32,33 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "a snapshot of {{ $labels.job_id }} did not pass ({{ $labels.code }})"
+      - alert: JobNotRecovered
+        expr: cw_snapshot_lost_nodes > 0
+        for: 10m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.job_id }} has lost {{ $value }} nodes and is still down"
+          description: "The runner's log says why; so does `cw-snapshot recover {{ $labels.job_id }} --plan`."
+      - alert: GpuFailed
+        expr: max_over_time(cw_snapshot_sick_node{fatal="true"}[30m]) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "a GPU of {{ $labels.node }} has failed under {{ $labels.job_id }}"
+      - alert: JobOnSickNode
+        expr: cw_snapshot_sick_node > 0
+        for: 20m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.job_id }} has not left {{ $labels.node }} ({{ $labels.sign }})"
+      - alert: MovesFail
+        expr: increase(cw_snapshot_moves_total{result="failed"}[1h]) > 0
+        labels: {severity: warn}
+        annotations:
+          summary: "a move of {{ $labels.job_id }} has failed"
+      - alert: Straggler
+        expr: cw_snapshot_straggler{kind=~"rank|node|link"} > 0
+        for: 20m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.job_id }} waits for one {{ $labels.kind }}"
+          description: "`cw-snapshot links {{ $labels.job_id }}` shows the evidence."

@@ -11,6 +11,7 @@ from cw_snapshot.errors import CwError, ExitCode
 _TOPICS: dict[str, str] = {
     "guard": "lease_holding:guard",
     "lease": "lease_witness:answer",
+    "health": "health:readings",
     "trees": "census:trees",
 }
 """MODULE:FUNCTION in this package. It takes the node's name, its settings and the question, runs in one of

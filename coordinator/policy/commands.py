@@ -43,6 +43,7 @@ class Ended:
     complaint: str = ""
     """The tail of its stderr, or of its stdout if stderr is empty."""
     timed_out: bool = False
+    printed: str = ""
 
     @property
     def error(self) -> str:
@@ -56,6 +57,11 @@ class Ended:
         told = [self.document.get("message"), *self.document.get("evidence", [])]
         lines = [str(line) for line in told if line] or self.complaint.splitlines()[-3:]
         return "; ".join(lines) or f"exit status {self.code}"
+
+    @property
+    def advice(self) -> str:
+        """The message with its fix."""
+        return f"{self.message} Fix: {fix}" if (fix := self.document.get("fix")) else self.message
 
 
 class _Talk(asyncio.SubprocessProtocol):
@@ -82,7 +88,7 @@ class _Talk(asyncio.SubprocessProtocol):
     def ended(self, code: int, *, timed_out: bool) -> Ended:
         out, complaint = self._said[1], self._said[2] or self._said[1]
         told = complaint[-_TOLD:].decode(errors="replace")
-        return Ended(code, _document(bytes(out)), told, timed_out)
+        return Ended(code, _document(bytes(out)), told, timed_out, out.decode(errors="replace"))
 
 
 async def run(

@@ -21,6 +21,7 @@ from cw_snapshot.coordinator.policy.cron import Cron
 from cw_snapshot.coordinator.settings import parse_age, parse_duration
 
 _SECOND = timedelta(seconds=1)
+_HOUR = timedelta(hours=1)
 _MILLISECOND = timedelta(milliseconds=1)
 _LONGEST_MTBF = timedelta(days=365_000)
 
@@ -39,6 +40,12 @@ def _interval(value: Any) -> timedelta:
 
 def _pause(value: Any) -> timedelta:
     return _not_below(_MILLISECOND, value, parse_duration(value))
+
+
+def _lease(value: Any) -> timedelta:
+    if not 2 * _SECOND <= (term := parse_duration(value)) <= _HOUR:
+        raise ValueError(f"{value!r} is not between 2s and 1h")
+    return term
 
 
 def _mtbf(value: Any) -> timedelta:
@@ -94,6 +101,8 @@ Interval = Annotated[timedelta, BeforeValidator(_interval), _duration_schema("25
 Command = str | list[str]
 """A shell command line, or a program and its arguments."""
 PodOwner = Annotated[str, AfterValidator(_pod_owner)]
+Threshold = Annotated[int, Field(ge=1)]
+Sign = Literal["drain", "gpu", "nic", "slow", "command"]
 Count = Annotated[int, Field(ge=0, le=100_000)]
 
 
@@ -211,6 +220,48 @@ class Notify(_Part):
     """Also report each successful take."""
 
 
+class Recover(_Part):
+    """The details of `on_node_loss: recover`."""
+
+    tries: Annotated[int, Field(ge=1, le=1000)] = 3
+    reset_after: Interval = timedelta(minutes=10)
+    """A job that stays up this long gets all its tries back."""
+    lease: Annotated[timedelta, BeforeValidator(_lease), _duration_schema("30s")] | None = None
+    """Without one, only the scheduler can prove that a silent node is dead."""
+    files: Literal["refuse", "rewind", "keep"] | None = None
+    """As `recover --files`."""
+
+
+class Migrate(_Part):
+    """When a job leaves a node. docs/sick-nodes.md explains the signs."""
+
+    on: list[Sign] = Field(min_length=1)
+    per_hour: Annotated[int, Field(ge=0, le=1000)] = 2
+    """The most attempts in any hour; 0 only reports."""
+    cool_down: Duration = timedelta(minutes=10)
+    drain_source: bool = False
+    every: Interval = timedelta(seconds=10)
+    window: Interval = timedelta(minutes=10)
+    """The time in which flaps and errors are counted."""
+    nics: Annotated[list[str], Field(min_length=1)] | None = None
+    nic_flaps: Threshold = 3
+    nic_errors: Threshold = 1000
+    gpu_ecc_errors: Threshold = 1000
+    gpu_temperature: Threshold | None = None
+    """°C; by default, where the GPU throttles itself."""
+    slow_for: Duration = timedelta(minutes=2)
+    command: Command | None = None
+    """Prints `NODE REASON` for each sick node."""
+
+    @model_validator(mode="after")
+    def _consistent(self) -> Migrate:
+        if ("command" in self.on) != bool(self.command):
+            raise ValueError("`on: [command]` and the field `command` need each other")
+        if not 2 * self.every <= self.window <= _HOUR:
+            raise ValueError("window must be at least twice `every`, and at most 1h")
+        return self
+
+
 class Choices(_Part):
     """The fields of `defaults` and of each policy. A policy's field replaces the default entirely."""
 
@@ -233,6 +284,11 @@ class Choices(_Part):
     hooks: Hooks | None = None
     notify: Notify | None = None
     paused: bool | None = None
+    on_node_loss: Literal["recover", "ignore"] | None = None
+    recover: Recover | None = None
+    migrate: Migrate | None = None
+    spares: list[Annotated[str, Field(pattern=r"^[^\s,]+$")]] | None = None
+    """The only nodes that recoveries and moves may go to. By default, the scheduler chooses."""
 
 
 class Policy(Choices):

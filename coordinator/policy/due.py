@@ -42,6 +42,8 @@ class Why(Enum):
     TIME_LIMIT = "time limit"
     NOTICE = "notice"
     """This node received a preemption notice, or the job's pod has to leave."""
+    HEALED = "healed"
+    """The job was recovered or moved, so its cached snapshots have lost a copy."""
 
 
 BEFORE_THE_END = (Why.NOTICE, Why.TIME_LIMIT)
@@ -94,6 +96,8 @@ class Watched:
     timing: Timing
     limit: float | None = None
     """When its allocation ends, on the wall clock."""
+    healed: float | None = None
+    """Ticks at which it was recovered or moved."""
 
 
 class Past(NamedTuple):
@@ -158,6 +162,8 @@ def due(job: Watched, past: Past, now: Now) -> Due | None:
     found = None if ticks is None else Due(ticks, Why.SCHEDULE)
     if past.retry is not None and (found is None or past.retry < found.ticks):
         found = Due(past.retry, Why.RETRY)
+    if job.healed is not None and (past.begun is None or past.begun < job.healed):
+        found = Due(job.healed, Why.HEALED)
     if last is not None and (found is None or last.ticks <= found.ticks):
         return last
     return found

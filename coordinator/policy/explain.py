@@ -9,6 +9,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.lead.wrong_clocks import notes_of_job
 from cw_snapshot.coordinator.policy import due
+from cw_snapshot.coordinator.policy.charts import Charts
 from cw_snapshot.coordinator.policy.clocks import Now
 from cw_snapshot.coordinator.policy.document import PolicyDocument
 from cw_snapshot.coordinator.policy.due import Outcome, Past, Watched, Why
@@ -16,6 +17,7 @@ from cw_snapshot.coordinator.policy.interval import Choice, cost
 from cw_snapshot.coordinator.policy.keeping import verdicts
 from cw_snapshot.coordinator.policy.memory import JobMemory, Task
 from cw_snapshot.coordinator.policy.own_checkpoints import Comparison, compare
+from cw_snapshot.coordinator.policy.remedies import Chart, moves_left
 from cw_snapshot.coordinator.policy.rules import Job, Rules, assign, interval, retention_policy, timing
 from cw_snapshot.storage.repository import Repository
 from cw_snapshot.storage.retention import Verdict
@@ -79,6 +81,7 @@ def explain(
     memory: Callable[[str], JobMemory],
     repository: Repository | None,
     now: Now,
+    charts: Charts | None = None,
 ) -> list[Explanation]:
     """What happens to each job.
 
@@ -86,7 +89,11 @@ def explain(
     :param repository: None leaves retention out.
     """
     rules = assign(document, jobs)
-    return [_one(job, rules.get(job.id), memory(job.id), repository, now) for job in jobs]
+    found = [_one(job, rules.get(job.id), memory(job.id), repository, now) for job in jobs]
+    for job, one in zip(jobs, found, strict=True):
+        if job.id in rules and rules[job.id].heals:
+            one.notes += _healing(rules[job.id], job, charts.of(job.id, now) if charts else Chart(), now)
+    return found
 
 
 def _one(
@@ -131,6 +138,23 @@ def _notes(rules: Rules, job: Job) -> Iterator[str]:
             yield f"also at once when {event}" if job.pod else idle
     if rules.before_limit is not None and job.limit is None:
         yield "its time limit is not known: the trigger before_time_limit does nothing"
+
+
+def _healing(rules: Rules, job: Job, chart: Chart, now: Now) -> Iterator[str]:
+    if job.namespace or not job.hosts:
+        yield "it was not started with --nodes: on_node_loss and migrate do nothing"
+        return
+    if recover := rules.recover:
+        left = max(0, recover.tries - chart.tries)
+        yield f"recovered after a node loss; {left} of {recover.tries} tries left"
+        if recover.lease:
+            yield f"gets a lease of {recover.lease.total_seconds():g} s, unless it has one"
+        else:
+            yield "the policy arms no lease: unless the job has one, only the scheduler can prove a death"
+    if migrate := rules.migrate:
+        left = moves_left(chart, migrate, now.ticks)
+        yield f"moved on {', '.join(migrate.on)}; {left} of {migrate.per_hour} moves left in this hour"
+    yield f"spares: {', '.join(rules.spares) or 'from the scheduler'}"
 
 
 def _cost(seconds: float, pause: float, mtbf: float) -> dict[str, float]:

@@ -33,6 +33,16 @@ def running_jobs(
     return [replace(job, limit=ends.of(job.labels, job.limit)) for job in found]
 
 
+def movable_jobs(settings: Settings) -> list[Job]:
+    """Jobs on a cluster's nodes that were not stopped, running or not; no pods. Asks no node."""
+    jobs = ClusterJobs(settings.state_dir)
+    return [
+        Job(job.id, job.incarnation, 0.0, job.labels)
+        for job in readable(jobs.names(), jobs.find, lambda _: None)
+        if job and not job.stopped and not _namespace(job.owner)
+    ]
+
+
 def _namespace(owner: str) -> str:
     """From the owner, since a job chooses its own labels."""
     kind, _, name = owner.partition(":")

@@ -7,12 +7,14 @@ It is a timestamp rather than an age, so it goes stale even when the runner is d
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from prometheus_client import CollectorRegistry, start_http_server, write_to_textfile
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from cw_snapshot.coordinator.policy import healing_metrics
+from cw_snapshot.coordinator.policy.case import Case
 from cw_snapshot.coordinator.policy.memory import JobMemory, Story, Task
 from cw_snapshot.errors import UsageError
 
@@ -21,6 +23,7 @@ _JOB = ("job_id", "policy")
 
 _GAUGES = {
     "safe_timestamp_seconds": "Work is safe up to this time: the job's newest good snapshot or its start.",
+    "recoverable_timestamp_seconds": "The same if only one node is lost: cached snapshots count too.",
     "pause_seconds": "How long the last take stopped the job.",
     "durable_seconds": "How long the last take needed until its snapshot was durable.",
     "seen_bytes": "Memory that the last take read.",
@@ -36,9 +39,19 @@ _ALARMING = {"verify-failed": 0, "drill-failed": 0}
 
 
 class Metrics:
-    """The metrics of all watched jobs."""
+    """The metrics of all watched jobs.
 
-    def __init__(self, textfile: Path | None = None) -> None:
+    :param cases: a live view of the jobs whose policy heals.
+    :param recoverable: for some jobs, when their newest snapshot in the agents' caches was taken.
+    """
+
+    def __init__(
+        self,
+        textfile: Path | None = None,
+        cases: Iterable[Case] = (),
+        recoverable: Callable[[], dict[str, float]] = dict,
+    ) -> None:
+        self._cases, self._recoverable = cases, recoverable
         self._textfile = textfile
         self._registry = CollectorRegistry()
         self._lock = threading.Lock()
@@ -59,7 +72,8 @@ class Metrics:
 
     def update(self, memories: dict[str, JobMemory], watched: set[str]) -> None:
         """Update the results of each watched job."""
-        families = [*_families({job: memories[job] for job in sorted(watched)})]
+        families = [*_families({job: memories[job] for job in sorted(watched)}, self._recoverable())]
+        families += healing_metrics.families(self._cases)
         with self._lock:
             self._families = families
         if self._textfile is not None:
@@ -71,7 +85,7 @@ class Metrics:
             yield from self._families
 
 
-def _families(memories: dict[str, JobMemory]) -> Iterator[Metric]:
+def _families(memories: dict[str, JobMemory], recoverable: dict[str, float]) -> Iterator[Metric]:
     gauges = {
         name: GaugeMetricFamily(f"cw_snapshot_{name}", text, labels=_JOB) for name, text in _GAUGES.items()
     }
@@ -89,6 +103,9 @@ def _families(memories: dict[str, JobMemory]) -> Iterator[Metric]:
         story, labels = memory.story, (job, memory.story.policy)
         for name, value in _values(memory, story).items():
             gauges[name].add_metric(labels, value)
+        gauges["recoverable_timestamp_seconds"].add_metric(
+            labels, max(story.safe_at, recoverable.get(job, 0.0))
+        )
         takes.add_metric(labels, story.good)
         deleted.add_metric(labels, story.deleted)
         for code, count in {**_ALARMING, **story.failed}.items():

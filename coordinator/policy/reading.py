@@ -88,8 +88,19 @@ def _contradictions(document: PolicyDocument) -> Iterator[tuple[Place, str]]:
         names.add(policy.name)
         schedule = policy.schedule or document.defaults.schedule
         triggers = document.defaults.triggers if policy.triggers is None else policy.triggers
-        if schedule is None and not triggers:
+        on_loss = policy.on_node_loss or document.defaults.on_node_loss
+        moves = policy.migrate or document.defaults.migrate
+        if schedule is None and not triggers and (on_loss == "recover" or not moves):
             yield ("policies", index), "has neither a schedule nor triggers, and the defaults have none"
+        if on_loss is None and (policy.recover or document.defaults.recover):
+            yield ("policies", index, "recover"), "does nothing without `on_node_loss: recover`"
+        if policy.spares and on_loss != "recover" and not moves:
+            yield ("policies", index, "spares"), "does nothing without `on_node_loss: recover` or `migrate`"
+        if policy.selector.scheduler == "kubernetes" and (policy.on_node_loss == "recover" or policy.migrate):
+            yield (
+                ("policies", index),
+                "Kubernetes replaces pods itself; use the triggers on_drain and on_eviction",
+            )
 
 
 _MESSAGES = {

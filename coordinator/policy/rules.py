@@ -16,8 +16,10 @@ from cw_snapshot.coordinator.policy.document import (
     Choices,
     Drill,
     Hooks,
+    Migrate,
     Notify,
     PolicyDocument,
+    Recover,
     Retention,
     Schedule,
     Selector,
@@ -82,6 +84,14 @@ class Rules:
     notify: Notify | None
     paused: bool
     pod_triggers: frozenset[str] = frozenset()
+    recover: Recover | None = None
+    """None unless `on_node_loss` is `recover`."""
+    migrate: Migrate | None = None
+    spares: tuple[str, ...] = ()
+
+    @property
+    def heals(self) -> bool:
+        return bool(self.recover or self.migrate) and not self.paused
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +115,7 @@ def _rules(name: str, own: Choices, shared: Choices) -> Rules:
     triggers = _first([], own.triggers, shared.triggers)
     grace = _first(_GRACE, own.grace, shared.grace)
     schedule = own.schedule or shared.schedule
+    recovers = (own.on_node_loss or shared.on_node_loss) == "recover"
     return Rules(
         policy=name,
         schedule=schedule,
@@ -125,6 +136,9 @@ def _rules(name: str, own: Choices, shared: Choices) -> Rules:
         notify=own.notify or shared.notify,
         paused=_first(False, own.paused, shared.paused),
         pod_triggers=frozenset({"on_eviction", "on_drain"}.intersection(triggers)),
+        recover=_first(Recover(), own.recover, shared.recover) if recovers else None,
+        migrate=own.migrate or shared.migrate,
+        spares=tuple(_first([], own.spares, shared.spares)),
     )
 
 

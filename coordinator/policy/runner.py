@@ -13,7 +13,7 @@ import signal
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from typing import Any
 from cw_snapshot.coordinator.policy.clocks import Now
 from cw_snapshot.coordinator.policy.document import PolicyDocument
 from cw_snapshot.coordinator.policy.due import BEFORE_THE_END, Outcome, Timing, Watched
+from cw_snapshot.coordinator.policy.healer import Healer
 from cw_snapshot.coordinator.policy.memory import REPOSITORY, JobMemory, Memory, Task
 from cw_snapshot.coordinator.policy.reading import read_policy
 from cw_snapshot.coordinator.policy.rules import Job, Rules, assign, timing
@@ -94,6 +95,7 @@ class Surroundings:
     """Receives each job's results, and which jobs are watched."""
     now: Callable[[], Now] = Now.read
     look: timedelta = LOOK
+    healer: Healer | None = None
 
 
 @dataclass(slots=True)
@@ -150,6 +152,8 @@ class Runner:
             loop.add_signal_handler(number, self.end)
         loop.add_signal_handler(signal.SIGHUP, self.reload)
         loop.add_signal_handler(signal.SIGUSR1, self.notice)
+        if self.around.healer:
+            self._begin(self.around.healer.run())
         try:
             while not self._ending:
                 self._woken.clear()
@@ -262,6 +266,8 @@ class Runner:
                 timings[Task.DRILL] = Timing(every=rules.drill.every.total_seconds())
             for task, when in timings.items():
                 watched[task][job.id] = Watched(job.id, job.incarnation, job.begun, when, job.limit)
+            if self.around.healer and not rules.stop and (healed := self.around.healer.healed_at(job)):
+                watched[Task.TAKE][job.id] = replace(watched[Task.TAKE][job.id], healed=healed)
         if self._document.prune and (keeping := [r for r in self._rules.values() if r.retention]):
             self._remember(REPOSITORY, now)
             self._rules[REPOSITORY] = keeping[0]

@@ -97,6 +97,25 @@ class RealWork(Work):
             return await self._prune(story)
         return await self._look_after(_Run(task.value, job, rules, task.value, story))
 
+    async def command(self, words: Sequence[str], rules: Rules) -> Ended:
+        """Run one of our commands within a policy's limits."""
+        environment = self._environment
+        if rules.max_pause is not None:
+            environment = {**environment, "CW_SNAPSHOT_MAX_PAUSE": f"{rules.max_pause.total_seconds():f}"}
+        return await commands.run([*OURS, *words], environment, rules.timeout)
+
+    async def hook(self, hook: Command, rules: Rules, given: Mapping[str, Any]) -> Ended:
+        """Run a command of the policy file."""
+        words = ["/bin/sh", "-c", hook] if isinstance(hook, str) else hook
+        return await commands.run(words, self._environment, rules.hooks.deadline, given, _OTHERS)
+
+    async def announce(self, job: str, rules: Rules, event: str, why: str, more: Mapping[str, Any]) -> None:
+        """Send an event to the webhook, and an error to the hooks as well."""
+        run = _Run(why, job, rules, why, Story())
+        await self._notify(run, run.event(event, **more))
+        if event == "error":
+            await self._on_error(run, run.event(event, **more))
+
     # -- takes -------------------------------------------------------------------------------
 
     async def _take(self, run: _Run, why: Why) -> Outcome:
@@ -104,16 +123,13 @@ class RealWork(Work):
         if failed := await self._hooks(rules.hooks.before, run, run.event("before")):
             return await self._failed(run, "hook-failed", failed)
         noticed = why in BEFORE_THE_END
-        words = [*OURS, "take", job, "--json"]
+        words = ["take", job, "--json"]
         if rules.stop_on_notice if noticed else rules.stop:
             words.append("--stop")
         if rules.gpu:
             words.append("--gpu")
-        environment = self._environment
-        if rules.max_pause is not None:
-            environment = {**environment, "CW_SNAPSHOT_MAX_PAUSE": f"{rules.max_pause.total_seconds():f}"}
         begun = time.time()
-        ended = await commands.run(words, environment, rules.timeout)
+        ended = await self.command(words, rules)
         if ended.code < 0:  # killed, perhaps with its guard
             await asyncio.to_thread(recover_dead_operations)
         if ended.code != ExitCode.OK or not ended.document.get("snapshot"):
@@ -248,8 +264,7 @@ class RealWork(Work):
         """Run hooks in order; returns the error of the first that fails."""
         deadline = run.rules.hooks.deadline
         for hook in hooks:
-            words = ["/bin/sh", "-c", hook] if isinstance(hook, str) else hook
-            ended: Ended = await commands.run(words, self._environment, deadline, event, _OTHERS)
+            ended = await self.hook(hook, run.rules, event)
             if ended.timed_out or ended.code:
                 how = f"took longer than {deadline}" if ended.timed_out else ended.message
                 return f"hook {hook!r} failed: {how}"

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.allocation import Ends
+from cw_snapshot.coordinator.lead.stragglers import Verdict
 from cw_snapshot.coordinator.policy import runner as runner_module
 from cw_snapshot.coordinator.policy.clocks import Now
 from cw_snapshot.coordinator.policy.document import PolicyDocument
@@ -25,6 +26,7 @@ from cw_snapshot.coordinator.policy.memory import JobMemory, Memory, Story, Task
 from cw_snapshot.coordinator.policy.metrics import Metrics
 from cw_snapshot.coordinator.policy.rules import Job, Rules
 from cw_snapshot.coordinator.policy.runner import PRUNE, PolicyRunsError, Runner, Surroundings, only_runner
+from cw_snapshot.coordinator.policy.symptoms import Symptom
 from cw_snapshot.coordinator.policy.work import Work
 from cw_snapshot.coordinator.records.jobs import JobStore, new_record
 from cw_snapshot.coordinator.settings import Settings
@@ -33,6 +35,7 @@ from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import Launched
 from cw_snapshot.storage.prune import GRACE
+from tests.coordinator.policy.ward import Ward
 
 POLICY = """\
 version: 1
@@ -339,9 +342,11 @@ def test_metrics(tmp_path: Path) -> None:
     assert not any('"ended"' in line for line in lines)
 
 
-def test_alerts_and_dashboard_name_metrics_that_there_are() -> None:
+def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> None:
     story = Story(failed={"x": 1}, phases={"pause": 1.0})
-    metrics = Metrics()
+    case = Ward(tmp_path).case
+    case.whole, case.symptoms, case.straggler = True, [Symptom("a", "nic", "flaps")], Verdict("none")
+    metrics = Metrics(cases=[case])
     metrics.update({"a": JobMemory(story=story)}, {"a"})
     told = {sample.name for family in metrics.collect() for sample in family.samples}
     deploy = Path(__file__).parents[3] / "deploy"

@@ -1,0 +1,62 @@
+"""The carrier and error counters of this node's NICs."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import NamedTuple
+
+from cw_snapshot.snapshot.native import tool
+
+_PORT_ERRORS = ("symbol_error", "port_rcv_errors", "link_error_recovery", "local_link_integrity_errors")
+
+
+class Counters(NamedTuple):
+    name: str
+    up: bool
+    losses: int
+    """Of the carrier. Only differences have a meaning."""
+    errors: int
+
+
+def interfaces(limit: timedelta) -> Iterator[Counters]:
+    """Interfaces with an address, and the physical ports of bonds and bridges. Bridges themselves are left
+    out: their carrier comes and goes with containers.
+
+    Not from /sys/class/net, which shows the network namespace of whoever mounted it.
+
+    :raises OSError, subprocess.SubprocessError: ip failed.
+    """
+    words = [tool("ip"), "-json", "-details", "-statistics", "-statistics", "address"]
+    done = subprocess.run(words, capture_output=True, check=True, timeout=limit.total_seconds())
+    for link in json.loads(done.stdout.decode(errors="replace")):
+        kind = link.get("linkinfo", {}).get("info_kind")
+        addressed = any(address.get("scope") == "global" for address in link.get("addr_info", ()))
+        used = (addressed and kind != "bridge") or (kind is None and "master" in link)
+        if used and "UP" in link["flags"] and (stats := link.get("stats64")):
+            up = "LOWER_UP" in link["flags"]
+            losses = (stats["tx"].get("carrier_changes", 0) + (not up)) // 2
+            yield Counters(link["ifname"], up, losses, stats["rx"]["errors"] + stats["tx"]["errors"])
+
+
+def rdma_ports(folder: Path = Path("/sys/class/infiniband")) -> Iterator[Counters]:
+    """Named DEVICE:PORT. See Documentation/ABI/stable/sysfs-class-infiniband in Linux."""
+    for port in sorted(folder.glob("*/ports/*")):
+        with suppress(OSError):
+            yield Counters(
+                f"{port.parents[1].name}:{port.name}",
+                "ACTIVE" in (port / "state").read_text(),
+                _counter(port, "link_downed"),
+                sum(_counter(port, name) for name in _PORT_ERRORS),
+            )
+
+
+def _counter(port: Path, name: str) -> int:
+    try:
+        return int((port / "counters" / name).read_text())
+    except (OSError, ValueError):  # virtual functions say "N/A (no PMA)"
+        return 0

@@ -1,0 +1,122 @@
+"""Reads the GPUs' health from NVML, in a process of its own: a sick driver hangs or crashes its callers.
+
+Each line on stdin gives the seconds to stay for further requests, and gets a line of JSON. The process must
+stay to hear of Xids, but not for ever: a GPU can't be reset while it has clients.
+
+Numbers and layouts are those of nvml.h, checked against NVIDIA's nvidia-ml-py 13.620.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import select
+import time
+from ctypes import byref, c_int64, c_uint, c_uint64, c_void_p
+from typing import Any
+
+LIBRARY = "CW_SNAPSHOT_LIBNVML"
+_DRIVER_NOT_LOADED, _FUNCTION_NOT_FOUND, _GPU_IS_LOST = 9, 13, 15
+_CORRECTED, _VOLATILE = 0, 0
+_DIE, _SLOWDOWN = 0, 1
+_XID_EVENT = 8
+_RECOVERY_ACTION = 230
+_MOST_EVENTS = 1000
+"""For one answer; a broken GPU can raise them without end."""
+
+
+class _Field(ctypes.Structure):
+    """nvmlFieldValue_t, with its 8-byte union read as an unsigned int."""
+
+    _fields_ = (
+        ("field", c_uint), ("scope", c_uint), ("time", c_int64), ("latency", c_int64),
+        ("type", c_uint), ("status", c_uint), ("value", c_uint), ("rest", c_uint),
+    )  # fmt: skip
+
+
+class _Event(ctypes.Structure):
+    """nvmlEventData_t."""
+
+    _fields_ = (("device", c_void_p), ("type", c_uint64), ("data", c_uint64), ("instances", c_uint * 2))
+
+
+class _Nvml:
+    def __init__(self) -> None:
+        self._devices: list[c_void_p] = []
+        self._events = c_void_p()
+        self._lost: set[int] = set()
+        self.problem = ""
+        try:
+            self._library = ctypes.CDLL(os.environ.get(LIBRARY) or "libnvidia-ml.so.1")
+        except OSError as error:
+            self.problem = f"NVML can't be loaded: {error}"
+            return
+        count = c_uint()
+        if status := self._call("Init_v2") or self._call("DeviceGetCount_v2", byref(count)):
+            self.problem = (
+                "no NVIDIA driver is loaded" if status == _DRIVER_NOT_LOADED else f"NVML error {status}"
+            )
+            return
+        self._call("EventSetCreate", byref(self._events))
+        for index in range(count.value):
+            self._devices.append(device := c_void_p())
+            if self._call("DeviceGetHandleByIndex_v2", index, byref(device)) == _GPU_IS_LOST:
+                self._lost.add(index)
+            if self._events:
+                self._ask(index, "RegisterEvents", c_uint64(_XID_EVENT), self._events)
+
+    def _call(self, name: str, *arguments: Any) -> int:
+        function = getattr(self._library, f"nvml{name}", None)
+        return _FUNCTION_NOT_FOUND if function is None else int(function(*arguments))
+
+    def _ask(self, index: int, name: str, *arguments: Any) -> bool:
+        """Whether the call worked. Older GPUs and drivers support only some."""
+        if not self._devices[index]:
+            return False
+        status = self._call(f"Device{name}", self._devices[index], *arguments)
+        if status == _GPU_IS_LOST:
+            self._lost.add(index)
+        return status == 0
+
+    def read(self) -> list[dict[str, Any]]:
+        xids: dict[int | None, set[int]] = {}
+        event = _Event()
+        for _ in range(_MOST_EVENTS):
+            if not self._events or self._call("EventSetWait_v2", self._events, byref(event), 1):
+                break
+            if event.type == _XID_EVENT:
+                xids.setdefault(event.device, set()).add(event.data)
+        return [
+            {**self._gpu(index), "xids": sorted(xids.get(device.value, ()))}
+            for index, device in enumerate(self._devices)
+        ]
+
+    def _gpu(self, index: int) -> dict[str, Any]:
+        found: dict[str, Any] = {"index": index}
+        number, errors, field = c_uint(), c_uint64(), _Field(_RECOVERY_ACTION)
+        pending, failed = c_uint(), c_uint()
+        if self._ask(index, "GetRemappedRows", *map(byref, (c_uint(), c_uint(), pending, failed))):
+            found |= {"remap_pending": bool(pending), "remap_failed": bool(failed)}
+        if self._ask(index, "GetTotalEccErrors", _CORRECTED, _VOLATILE, byref(errors)):
+            found["ecc_errors"] = errors.value
+        if self._ask(index, "GetTemperature", _DIE, byref(number)):
+            found["temperature"] = number.value
+        if self._ask(index, "GetTemperatureThreshold", _SLOWDOWN, byref(number)):
+            found["slowdown"] = number.value
+        if self._ask(index, "GetFieldValues", 1, byref(field)) and field.status == 0:
+            found["action"] = field.value
+        return {**found, "lost": index in self._lost}
+
+
+def main() -> None:
+    nvml, until = _Nvml(), 0.0
+    while request := os.read(0, 64):
+        until = max(until, time.monotonic() + float(request))
+        print(json.dumps({"gpus": nvml.read(), "problem": nvml.problem}), flush=True)
+        if nvml.problem or not select.select([0], [], [], max(0.0, until - time.monotonic()))[0]:
+            return
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,31 @@
+"""When each job's newest recoverable snapshot was taken, from the records of this machine's takes."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from pathlib import Path
+
+from cw_snapshot.coordinator.records import operation_records as records
+
+
+class CachedTakes:
+    """Reads a finished take's record only once."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._folder = records.folder_of(state_dir)
+        self._read: set[str] = set()
+        self._newest: dict[str, float] = {}
+
+    def newest(self) -> dict[str, float]:
+        """Seconds since 1970, by job. A take counts while it still uploads, and also if that fails."""
+        names = {path.name for path in self._folder.glob("*-take-*") if not records.is_part(path.name)}
+        self._read &= names
+        for name in names - self._read:
+            if not (record := records.read_record(self._folder / name)):
+                continue
+            if records.standing(record) != records.RUNNING:
+                self._read.add(name)
+            if (self._folder / name / "recoverable.json").exists():
+                begun = datetime.fromisoformat(record["begun"]).timestamp()
+                self._newest[record["job"]] = max(begun, self._newest.get(record["job"], 0.0))
+        return self._newest

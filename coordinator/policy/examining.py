@@ -1,0 +1,185 @@
+"""What healing asks of agents and schedulers. Every call blocks, has a deadline, and may raise `CwError`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import partial
+
+from cw_snapshot.coordinator.lead import leases
+from cw_snapshot.coordinator.lead.cluster import AgentClient, Cluster, NoClusterError, ask_all
+from cw_snapshot.coordinator.lead.stragglers import Verdict, Watch
+from cw_snapshot.coordinator.policy.document import Migrate
+from cw_snapshot.coordinator.policy.symptoms import Readings, Symptom, of_readings
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.recovery.survey import census, lost_nodes
+from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError
+
+_PROMPT = timedelta(seconds=0.5)
+"""A slower answer on an open connection is reason for a closer look."""
+_STAY = timedelta(minutes=5)
+"""Agents listen for Xids this long after the next question is due."""
+_SPARE_READINGS = 5
+"""In each window."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pulse:
+    """With no field set, the job is starting or moving, or its state is unclear."""
+
+    whole: bool = False
+    ended: bool = False
+    """Stopped, finished, or failed while all its nodes were well."""
+    lost: Sequence[str] = ()
+
+
+@dataclass(slots=True)
+class Findings:
+    symptoms: list[Symptom] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    """Sensors that don't work."""
+    unknown: set[str] = field(default_factory=set)
+    """Nodes that could not be examined."""
+
+
+class Examiner:
+    """For one job.
+
+    :param read_at: when each node's sensors were last read, on the monotonic clock; shared by all jobs.
+    """
+
+    def __init__(self, settings: Settings, read_at: dict[str, float]) -> None:
+        self._settings, self._read_at = settings, read_at
+        self._jobs = ClusterJobs(settings.state_dir)
+        self._open = ExitStack()
+        self._clients: dict[str, AgentClient] = {}
+        self._watch: tuple[object, Watch] | None = None
+        self._has_gpus = False
+        """If so, a node without a working NVML is no spare."""
+
+    def _cluster(self) -> Cluster:
+        if self._settings.cluster is None:
+            raise NoClusterError
+        return Cluster.load(self._settings.cluster)
+
+    def record(self, job: str) -> ClusterJob | None:
+        return self._jobs.find(job)
+
+    def close(self) -> None:
+        self._clients = {}
+        self._open.close()
+
+    def pulse(self, job: ClusterJob) -> Pulse:
+        """While the job is whole, this costs one call for each tree, on connections that stay open."""
+        if self._clients.keys() == set(job.nodes) and self._feel(job, _PROMPT).whole:
+            return Pulse(whole=True)
+        self.close()
+        cluster = self._cluster()
+        if lost := lost_nodes(self._jobs, job, cluster):
+            return Pulse(lost=lost)
+        self._clients = self._open.enter_context(cluster.connect(job.nodes))
+        if not (found := self._feel(job, deadlines.SILENCE)).whole:
+            self.close()
+        return found
+
+    def _feel(self, job: ClusterJob, limit: timedelta) -> Pulse:
+        calls = {t: partial(self._clients[node].job, job.id, t, limit) for t, node in enumerate(job.nodes)}
+        ended = []
+        for tree in ask_all(calls).values():
+            if isinstance(tree, CwError) or tree.incarnation != job.incarnation:
+                return Pulse()
+            if tree.state == wire.JobFacts.ENDED:
+                ended.append(tree.exit_code or tree.signal)
+            elif tree.state != wire.JobFacts.RUNNING:
+                return Pulse()
+        if len(ended) < len(calls) and not any(ended):
+            return Pulse(whole=True)
+        return Pulse(ended=not (job.leaving or self._jobs.is_changing(job.id)) and self.record(job.id) == job)
+
+    def arm(self, job: ClusterJob, term: timedelta) -> None:
+        leases.arm(self._jobs, job, self._cluster(), term)
+
+    def nodes(self) -> list[str]:
+        return list(self._cluster().nodes)
+
+    def examine(self, job: ClusterJob, nodes: Sequence[str], rules: Migrate) -> Findings:
+        """Ask the sensors and the scheduler about the job's nodes, or about spares."""
+        found = Findings()
+        for node, answer in self._read(nodes, rules, listen=job.nodes).items():
+            readings = (
+                Readings(problems=[answer.message], complete=False) if isinstance(answer, CwError) else answer
+            )
+            found.symptoms += of_readings(node, readings, rules, spare=node not in job.nodes)
+            found.problems += [f"{node}: {problem}" for problem in readings.problems]
+            if not readings.complete or (readings.problems and node not in job.nodes and self._has_gpus):
+                found.unknown.add(node)
+            self._has_gpus |= bool(readings.gpus) and node in job.nodes
+        if "drain" in rules.on and nodes:
+            try:
+                states = scheduler_of(job, self._settings).states(nodes)
+            except CwError as error:
+                found.problems.append(error.message)
+            else:
+                found.symptoms += [
+                    Symptom(node, "drain", f"the scheduler drains it: {state.reason or 'no reason given'}")
+                    for node, state in states.items()
+                    if state.draining and not state.off
+                ]
+        return found
+
+    def _read(
+        self, nodes: Sequence[str], rules: Migrate, listen: Collection[str] = ()
+    ) -> dict[str, Readings | CwError]:
+        if not (sensors := [sign for sign in rules.on if sign in ("nic", "gpu")]):
+            return {}
+
+        def read(client: AgentClient) -> Readings:
+            stay = (rules.every + _STAY).total_seconds() if client.node in listen else 0
+            question = {"sensors": sensors, "window": rules.window.total_seconds(), "stay": stay}
+            return Readings.model_validate(client.ask("health", question))
+
+        self._read_at.update(dict.fromkeys(nodes, time.monotonic()))
+        with self._cluster().connect(nodes) as clients:
+            return ask_all({node: partial(read, client) for node, client in clients.items()})
+
+    def read_spares(self, named: Sequence[str], rules: Migrate) -> None:
+        """Counters tell nothing about a spare unless they were read before it is needed."""
+        old = time.monotonic() - rules.window.total_seconds() / _SPARE_READINGS
+        nodes = [node for node in self.nodes() if node in named or not named]
+        self._read([node for node in nodes if self._read_at.get(node, old) <= old], rules)
+
+    def straggler(self, job: ClusterJob) -> Verdict:
+        placed = (job.incarnation, job.nodes)
+        if self._watch is None or self._watch[0] != placed:
+            self._watch = placed, Watch(job, self._cluster())
+        return self._watch[1].look()
+
+    def idle(self, job: ClusterJob, named: Sequence[str]) -> list[str]:
+        """Nodes that answer and run no job, best first."""
+        nodes = [node for node in named or self.nodes() if node not in job.nodes]
+        return census(job.id, self._cluster(), nodes).idle
+
+    def silent(self, job: ClusterJob) -> list[str]:
+        awake = census(job.id, self._cluster(), job.nodes).awake
+        return [node for node in dict.fromkeys(job.nodes) if node not in awake]
+
+    def choose(self, job: ClusterJob, count: int, healthy: Sequence[str], *, named: bool) -> list[str]:
+        """As many of these nodes as the scheduler would give, up to `count`. Changes nothing."""
+        scheduler = scheduler_of(job, self._settings)
+        if named and healthy:
+            states = scheduler.states(healthy)
+            return [node for node in healthy if not (states[node].draining or states[node].off)][:count]
+        for fewer in range(min(count, len(healthy)), 0, -1):
+            try:
+                return [n for n in scheduler.spares(fewer, idle=healthy, plan_only=True) if n in healthy]
+            except NoSparesError:
+                if fewer == 1:
+                    raise
+        return []

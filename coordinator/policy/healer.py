@@ -1,0 +1,124 @@
+"""The part of the runner that recovers and moves jobs.
+
+It goes by the jobs' records and not by the runner's list, which waits for dead nodes and drops a job once its
+survivors crash. Each job has its own loops, so no take, sensor or other job delays a recovery.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+
+from cw_snapshot.coordinator.policy.case import Case, Shared, failure
+from cw_snapshot.coordinator.policy.document import PolicyDocument
+from cw_snapshot.coordinator.policy.finding import movable_jobs
+from cw_snapshot.coordinator.policy.moving import Moving
+from cw_snapshot.coordinator.policy.recovering import Recovering
+from cw_snapshot.coordinator.policy.remedies import Chart
+from cw_snapshot.coordinator.policy.rules import Job, Rules, assign, rules_of
+from cw_snapshot.coordinator.policy.work import RealWork
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError
+
+_BEAT = timedelta(seconds=0.5)
+_LIST = timedelta(seconds=2)
+_AFTER_ERROR = timedelta(seconds=5)
+
+
+class Healer:
+    def __init__(self, settings: Settings, shared: Shared) -> None:
+        self._settings, self._shared = settings, shared
+        self._orders: tuple[PolicyDocument, RealWork] | None = None
+        self._swept = False
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._read_at: dict[str, float] = {}
+
+    def follow(self, document: PolicyDocument, work: RealWork) -> None:
+        """Obey this policy file from now on."""
+        self._orders = document, work
+
+    def healed_at(self, job: Job) -> float | None:
+        """The ticks at which this incarnation was last recovered or moved."""
+        case = self._shared.cases.get(job.id)
+        return case.healed[1] if case and case.healed and case.healed[0] == job.incarnation else None
+
+    async def run(self) -> None:
+        """Run until cancelled. Recoveries and moves then finish, since a job may be stopped halfway through
+        one; a second cancellation aborts them."""
+        try:
+            while True:
+                with suppress(CwError, OSError):  # the runner reports that jobs can't be listed
+                    await self._list()
+                await asyncio.sleep(_LIST.total_seconds())
+        finally:
+            for case in self._shared.cases.values():
+                case.open = False
+            await asyncio.gather(*self._tasks)
+
+    async def _list(self) -> None:
+        assert self._orders is not None
+        (document, work), cases = self._orders, self._shared.cases
+        wanted = {}
+        if any(rules.heals for rules in rules_of(document).values()):
+            jobs = await asyncio.to_thread(movable_jobs, self._settings)
+            wanted = {job: rules for job, rules in assign(document, jobs).items() if rules.heals}
+        for job in cases.keys() - wanted.keys():
+            cases[job].open = False
+        for job, rules in wanted.items():
+            if job not in cases:
+                cases[job] = self._open(job, rules, work)
+                self._tasks.add(task := asyncio.create_task(self._attend(cases[job])))
+                task.add_done_callback(self._tasks.discard)
+            cases[job].rules, cases[job].work = rules, work
+        if not self._swept:
+            self._sweep()
+
+    def _sweep(self) -> None:
+        """What happens to a job while no policy heals it is not made up for later."""
+        charts, now = self._shared.charts, self._shared.now()
+        for job in set(charts.names()) - self._shared.cases.keys():
+            with suppress(CwError):
+                if (chart := charts.of(job, now)).watched is not None:
+                    charts.save(job, replace(chart, watched=None, recovering=False), now)
+        self._swept = True
+
+    def _open(self, job: str, rules: Rules, work: RealWork) -> Case:
+        # gRPC takes as much memory as all the rest of a runner.
+        from cw_snapshot.coordinator.policy.examining import Examiner
+
+        case = Case(job, rules, work, Examiner(self._settings, self._read_at), self._shared, Chart())
+        try:
+            case.chart = self._shared.charts.of(job, self._shared.now())
+        except (CwError, OSError) as error:
+            case.tell(f"its budget of moves counts as spent for an hour: {error}")
+            case.record(Chart(moves=[case.ticks] * (rules.migrate.per_hour if rules.migrate else 1)))
+        return case
+
+    async def _attend(self, case: Case) -> None:
+        recovering = Recovering(case)
+        steps = (recovering.look, recovering.arm, Moving(case).look, partial(_announce, case))
+        await asyncio.gather(*(_repeat(case, step) for step in steps), return_exceptions=True)
+        await _announce(case)
+        await case.ask(case.examiner.close)
+        del self._shared.cases[case.job]
+        self._swept = False
+
+
+async def _repeat(case: Case, step: Callable[[], Awaitable[None]]) -> None:
+    while case.open:
+        try:
+            await step()
+        except Exception as error:  # not even a defect may end the watch
+            hold = failure(error)
+            case.tell_once(repr(step), f"healing is held up ({hold.code}): {hold.message}")
+            await asyncio.sleep(_AFTER_ERROR.total_seconds())
+        await asyncio.sleep(_BEAT.total_seconds())
+
+
+async def _announce(case: Case) -> None:
+    while not case.events.empty():
+        await case.work.announce(case.job, case.rules, *case.events.get_nowait())

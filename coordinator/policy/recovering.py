@@ -1,0 +1,134 @@
+"""`on_node_loss: recover`: watches one job's nodes, and runs `recover` when it has lost some."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from cw_snapshot.coordinator.policy import remedies
+from cw_snapshot.coordinator.policy.case import Case, failure
+from cw_snapshot.coordinator.policy.document import Recover
+from cw_snapshot.coordinator.policy.remedies import Hold
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.errors import CwError
+
+_WHY = "node loss"
+_UNTOUCHED = ("death-unproven", "no-spare", "no-spares", "nothing-to-recover-from")
+"""Refusals that time can mend. They cost no try."""
+# In seconds:
+_ARM = 60.0
+"""Arming again tells witnesses that were away."""
+_PROOF = 30.0
+"""How long after its lease a death may stay unproven before somebody is told."""
+_AGAIN = 5.0
+_SELDOM = 60.0
+
+
+class Recovering:
+    def __init__(self, case: Case) -> None:
+        self._case = case
+        self._job: ClusterJob | None = None
+        self._lively_at = self._look_at = self._arm_at = 0.0
+
+    async def look(self) -> None:
+        """Also keeps `Case.whole` current for moves."""
+        case, rules = self._case, self._case.rules.recover
+        job = case.examiner.record(case.job)
+        if job != self._job:
+            self._job, self._lively_at, self._look_at, self._arm_at = job, case.ticks, 0.0, 0.0
+        if job is None or case.ticks < self._look_at:
+            return
+        pulse = await case.ask(case.examiner.pulse, job)
+        case.whole, now = pulse.whole, case.ticks
+        watched = case.chart.watched == job.incarnation or case.chart.recovering
+        case.lost = pulse.lost if watched else ()
+        if pulse.whole or (watched and not pulse.lost):
+            self._lively_at = now
+        # The longer a job has been down or over, the less often it is worth a look.
+        self._look_at = now + (min((now - self._lively_at) / 10, _SELDOM) if rules else _AGAIN)
+        if rules is None or pulse.ended:
+            case.record(replace(case.chart, watched=None, recovering=False))
+        elif pulse.whole:
+            case.record(remedies.seen_whole(case.chart, job.incarnation, rules, now))
+            case.tell_once("state", f"watching {', '.join(dict.fromkeys(job.nodes))} for a node loss")
+            case.forget(_WHY)
+        elif pulse.lost and case.open:
+            await self._lost(job, pulse.lost, rules)
+
+    async def arm(self) -> None:
+        """Apart from :meth:`look`, since a dead witness makes it slow."""
+        case, job, rules = self._case, self._job, self._case.rules.recover
+        if not (job and rules and rules.lease and case.whole) or case.ticks < self._arm_at:
+            return
+        self._arm_at = case.ticks + _ARM
+        try:
+            await case.ask(case.examiner.arm, job, rules.lease)
+        except CwError as error:
+            self._arm_at = case.ticks + _AGAIN
+            if error.code != "busy":
+                case.alarm("lease", "its lease can't be armed", failure(error), error.evidence)
+        else:
+            case.tell_once("lease", "its lease is armed")
+
+    async def _lost(self, job: ClusterJob, lost: Sequence[str], rules: Recover) -> None:
+        case = self._case
+        evidence = [f"{node} does not answer, or has lost its part of the job" for node in lost]
+        case.tell_once("state", f"lost nodes: {'; '.join(evidence)}")
+        hold = remedies.recovery_hold(case.chart, job.incarnation, rules, case.ticks)
+        if hold is None:
+            case.record(remedies.still_watched(case.chart, case.ticks))
+            if case.ticks >= remedies.retry_at(case.chart):
+                hold = await self._recover(job, evidence, rules)
+        else:
+            hold = replace(hold, message=f"{hold.message}; `cw-snapshot recover {job.id}` does it by hand")
+        if hold is None:
+            return
+        self._look_at = max(self._look_at, case.ticks + _AGAIN)
+        if case.lost:
+            case.alarm(_WHY, "not recovered", hold, evidence)
+        else:  # an old job is no reason to wake anybody
+            case.tell_once(_WHY, f"not recovered ({hold.code}): {hold.message}")
+
+    async def _recover(self, job: ClusterJob, evidence: Sequence[str], rules: Recover) -> Hold | None:
+        case = self._case
+        spares, too_few = await case.spares(job, len(case.lost))
+        with case.reserve(spares):
+            # A node that has rebooted needs no spare.
+            if len(spares) < len(case.lost) and len(spares) < len(await case.ask(case.examiner.silent, job)):
+                return too_few
+            words = ["recover", job.id, "--json", "--wait", f"{job.lease + _PROOF:f}"]
+            words += ["--to", ",".join(spares)] if spares else []
+            words += ["--files", rules.files] if rules.files else []
+            before = case.chart
+            case.record(remedies.begin_recovery(before, case.ticks))
+            case.tell_once("try", f"recovering, try {case.chart.tries} of {rules.tries}")
+            ended = await case.work.command(words, case.rules)
+        recovered = ended.document.get("recovered")
+        if not recovered and (ended.code == 0 or ended.error in ("busy", *_UNTOUCHED)):
+            case.record(
+                replace(
+                    case.chart, tries=before.tries, tried_at=before.tried_at, recovering=before.recovering
+                )
+            )
+            return Hold(ended.error, ended.advice) if ended.error in _UNTOUCHED else None
+        case.forget("try", _WHY)
+        result = "recover:ok" if recovered else "recover:failed"
+        case.record(replace(case.chart, tried_at=case.ticks).counted(result))
+        if not recovered:
+            case.failed_on |= dict.fromkeys(spares, case.ticks)
+            return Hold(ended.error, ended.advice)
+        self._report(ended.document, evidence)
+        return None
+
+    def _report(self, report: Mapping[str, Any], evidence: Sequence[str]) -> None:
+        case, redone, steps = self._case, report["redone_seconds"], report["redone_steps"]
+        outage = report["death_to_first_step_seconds"] or report["death_to_running_seconds"]
+        case.record(replace(case.chart, redone_seconds=redone, outage_seconds=outage))
+        parts = [f"{node} is dead ({proof})" for node, proof in report["proofs"].items()]
+        parts += dict.fromkeys(f"{t['from']} -> {t['to']}" for t in report["trees"] if t["from"] != t["to"])
+        parts.append(f"down for {outage:.1f} s")
+        parts.append(f"{redone:.0f} s of work to redo{'' if steps is None else f' ({steps} steps)'}")
+        case.lost = ()
+        case.tell(f"recovered from the {report['level']} snapshot {report['snapshot']}: {'; '.join(parts)}")
+        case.succeeded(_WHY, evidence, "recover", report)

@@ -1,0 +1,150 @@
+"""What a node's readings say about its health. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+
+from pydantic import BaseModel
+
+from cw_snapshot.coordinator.policy.document import Migrate, Sign
+
+# From NVIDIA's Xid catalog. Most other codes, such as 13, 31 and 43, are faults of the application.
+_WARNING_XIDS = {63: "a memory row is to be remapped", 64: "a row remap failed", 92: "many single-bit errors"}
+_FATAL_XIDS = {
+    48: "double-bit ECC error",
+    74: "NVLink error",
+    79: "fell off the bus",
+    94: "contained memory error",
+    95: "uncontained memory error",
+    119: "GSP timeout",
+    120: "GSP error",
+    140: "unrecovered ECC error",
+}
+_ACTIONS = {
+    1: "a GPU reset",
+    2: "a reboot",
+    3: "an end to peer-to-peer traffic",
+    4: "a drain and reset",
+    6: "a bus reset",
+    7: "a system reboot",
+}
+"""nvmlDeviceGpuRecoveryAction_t. 5 concerns a whole IMEX domain, not this node."""
+_LASTING = 30.0
+"""Seconds after which a missing carrier or a silent driver is no hiccup."""
+_SLOW_VERDICTS = 3
+
+
+class Nic(BaseModel):
+    name: str
+    flaps: int = 0
+    errors: int = 0
+    """Both within the window."""
+    down_for: float | None = None
+
+
+class Gpu(BaseModel):
+    index: int
+    lost: bool = False
+    remap_pending: bool = False
+    remap_failed: bool = False
+    ecc_errors: int = 0
+    """Corrected ones, within the window."""
+    temperature: int = 0
+    """°C; the lowest of the last three readings."""
+    slowdown: int = 0
+    """The temperature at which it throttles itself; 0 if unknown."""
+    action: int = 0
+    xids: list[int] = []
+    """Of the last hour."""
+
+
+class Readings(BaseModel):
+    """An agent's answer. Durations are in seconds."""
+
+    nics: list[Nic] = []
+    gpus: list[Gpu] = []
+    driver_silent_for: float = 0.0
+    problems: list[str] = []
+    complete: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Symptom:
+    node: str
+    sign: Sign
+    evidence: str
+    fatal: bool = False
+    """A GPU's state is gone or out of reach: too late to move."""
+
+    def __str__(self) -> str:
+        return f"{self.node} ({self.sign}): {self.evidence}"
+
+
+def of_readings(node: str, readings: Readings, rules: Migrate, *, spare: bool = False) -> Iterator[Symptom]:
+    """:param spare: a spare must have its carriers now, and not only most of the time."""
+    window = f"{rules.window.total_seconds() / 60:g} min"
+    for nic in readings.nics:
+        if not _watched(nic.name, rules):
+            continue
+        if nic.flaps >= rules.nic_flaps:
+            yield Symptom(node, "nic", f"{nic.name} lost its carrier {nic.flaps} times within {window}")
+        if nic.errors >= rules.nic_errors:
+            yield Symptom(node, "nic", f"{nic.name} had {nic.errors} errors within {window}")
+        if nic.down_for is not None and (spare or nic.down_for >= _LASTING):
+            yield Symptom(node, "nic", f"{nic.name} has had no carrier for {nic.down_for:.0f} s")
+    if readings.driver_silent_for >= _LASTING:
+        yield Symptom(node, "gpu", f"NVML has hung for {readings.driver_silent_for:.0f} s", fatal=True)
+    for gpu in readings.gpus:
+        for what, fatal in _of_gpu(gpu, rules, window):
+            yield Symptom(node, "gpu", f"GPU {gpu.index}: {what}", fatal)
+
+
+def _watched(name: str, rules: Migrate) -> bool:
+    if rules.nics is None:
+        return not name.startswith("mgmt")
+    return any(fnmatchcase(name, pattern) for pattern in rules.nics)
+
+
+def _of_gpu(gpu: Gpu, rules: Migrate, window: str) -> Iterator[tuple[str, bool]]:
+    if gpu.lost:
+        yield "the driver has lost it", True
+    for xid in gpu.xids:
+        if meaning := _FATAL_XIDS.get(xid) or _WARNING_XIDS.get(xid):
+            yield f"Xid {xid}, {meaning}", xid in _FATAL_XIDS
+    if gpu.remap_pending or gpu.remap_failed:
+        yield f"a row remap {'has failed' if gpu.remap_failed else 'is pending'}", False
+    if gpu.ecc_errors >= rules.gpu_ecc_errors:
+        yield f"{gpu.ecc_errors} corrected ECC errors within {window}", False
+    if 0 < (limit := rules.gpu_temperature or gpu.slowdown) <= gpu.temperature:
+        yield f"{gpu.temperature} °C, the limit is {limit} °C", False
+    if gpu.action in _ACTIONS:
+        yield f"the driver asks for {_ACTIONS[gpu.action]}", False
+
+
+def of_command(printed: str, nodes: Collection[str]) -> Iterator[Symptom]:
+    """Read lines of `NODE [REASON]`. Other lines are ignored: one list may serve several clusters."""
+    for line in printed.splitlines():
+        node, *words = line.split() or [""]
+        if node in nodes:
+            reason = "".join(filter(str.isprintable, " ".join(words)))[:200]
+            yield Symptom(node, "command", reason or "the health command names it")
+
+
+@dataclass(frozen=True, slots=True)
+class Streak:
+    """The verdicts in a row that named one node as slow. Times are ticks."""
+
+    node: str | None = None
+    first: float = 0.0
+    last: float = 0.0
+    count: int = 0
+
+    def after(self, node: str | None, now: float) -> Streak:
+        if node != self.node:
+            return Streak(node, now, now, 1)
+        return Streak(node, self.first, now, self.count + 1)
+
+    def lasts(self, rules: Migrate) -> bool:
+        return self.count >= _SLOW_VERDICTS and self.last - self.first >= rules.slow_for.total_seconds()

@@ -1,0 +1,183 @@
+"""When a policy recovers or moves a job, and when it must not."""
+
+from __future__ import annotations
+
+import shutil
+from itertools import pairwise
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from cw_snapshot.coordinator.lead.stragglers import Verdict
+from cw_snapshot.coordinator.policy.charts import Charts
+from cw_snapshot.coordinator.policy.clocks import Now
+from cw_snapshot.coordinator.policy.reading import PolicyFileError
+from cw_snapshot.coordinator.policy.remedies import Chart
+from cw_snapshot.coordinator.policy.symptoms import of_command
+from cw_snapshot.coordinator.state import make_private
+from tests.coordinator.policy.ward import Ward, rules_with
+
+STEP = st.tuples(
+    st.sampled_from([10, 60, 400, 1700]),
+    st.sets(st.sampled_from("abcdefghij"), max_size=5),
+    st.booleans(),
+    st.sampled_from(["ok", "move-aborted", "busy", "killed"]),
+    st.sampled_from(["", "", "restart", "upset"]),
+)
+
+
+@settings(max_examples=40, deadline=None, derandomize=True)
+@given(st.integers(0, 3), st.sampled_from([0, 300]), st.booleans(), st.lists(STEP, min_size=12, max_size=25))
+def test_flapping_never_exceeds_the_budget(budget: int, cool: int, boots: bool, steps: list[Any]) -> None:
+    """The ward itself checks that no spare is sick."""
+    with TemporaryDirectory() as folder:
+        ward = Ward(Path(folder), f"migrate: {{on: [nic], per_hour: {budget}, cool_down: {cool}}}")
+        for seconds, sick, follows, result, trouble in steps:
+            ward.sick, ward.result = sick | set(ward.job.nodes[:follows]), result
+            if trouble == "upset" and boots:
+                ward.booted = ward.time - 1
+            elif trouble == "upset":
+                ward.clock_error += 7200
+            if trouble:
+                ward.restart()
+            ward.wait(seconds)
+        times = [at for at, _ in ward.commands]
+        assert all(sum(at <= other < at + 3600 for other in times) <= budget for at in times)
+        assert all(later - at >= cool for at, later in pairwise(times))
+        ward.sick, ward.result = {ward.job.nodes[0]}, "ok"
+        ward.wait(3600)
+        assert len(ward.commands) - len(times) == bool(budget), "the budget comes back"
+
+
+@pytest.fixture
+def ward(tmp_path: Path) -> Ward:
+    made = Ward(tmp_path)
+    made.wait()
+    return made
+
+
+def test_waits_for_a_healthy_spare_and_does_not_go_back(tmp_path: Path) -> None:
+    ward = Ward(tmp_path, "migrate: {on: [nic], cool_down: 0}, spares: [a, c]")
+    for sick in ("ac", "a", "c"):
+        ward.sick = set(sick)
+        ward.wait(times=3)
+    assert ward.events() == ["no-spares", "healed", "no-spares"]
+    for evidence in ("c is sick: it flaps", "moving a -> c: a (nic): it flaps", "a was left as sick"):
+        assert evidence in "\n".join(ward.log)
+
+
+def test_no_move_that_cannot_be_counted(ward: Ward) -> None:
+    shutil.rmtree(ward.folder / "policy")
+    (ward.folder / "policy").touch()
+    ward.sick = {"a"}
+    ward.wait(times=3)
+    ward.dead = {"b"}
+    ward.result = "restore-aborted"
+    ward.wait()
+    assert [words[0] for _, words in ward.commands] == ["recover"]
+
+
+@pytest.mark.parametrize("ended", [False, True])
+def test_a_fatal_fault_is_only_reported(ward: Ward, ended: bool) -> None:
+    ward.sick, ward.fatal, ward.ended = {"a"}, True, ended
+    ward.wait(times=3)
+    assert (ward.commands, ward.events()) == ([], ["gpu-failed"])
+
+
+def test_a_slow_rank_moves_once_and_only_if_it_stays_slow(ward: Ward) -> None:
+    slow = Verdict("rank", "b", 1)
+    for verdict in (
+        slow,
+        slow,
+        Verdict("none"),
+        *[Verdict("link")] * 3,
+        slow,
+        Verdict("unknown"),
+        slow,
+        slow,
+    ):
+        assert not ward.commands
+        ward.verdict = verdict
+        ward.wait()
+    assert ward.job.nodes == ["a", "c"]
+    ward.verdict = Verdict("rank", "c", 1)
+    ward.wait(500, times=10)
+    assert ward.events() == ["healed", "slow-again"]
+
+
+@pytest.mark.parametrize("result", ["restore-aborted", "killed", "ok"])
+def test_tries_are_limited_across_restarts(ward: Ward, result: str) -> None:
+    ward.result = result
+    for _ in range(6):
+        ward.restart()
+        ward.dead.add(ward.job.nodes[1])
+        ward.wait()
+    assert (len(ward.commands), ward.events()) == (3, ["out-of-tries"])
+
+
+def test_a_job_that_stays_up_gets_its_tries_back(ward: Ward) -> None:
+    ward.sick = {"c"}
+    for _ in range(5):
+        ward.dead.add(ward.job.nodes[1])
+        ward.wait(601, times=2)
+    assert ward.events() == ["healed"] * 5
+
+
+def test_waiting_for_proof_costs_no_try(ward: Ward) -> None:
+    ward.dead = {"b"}
+    for result in ("busy", "death-unproven", "ok"):
+        ward.result = result
+        ward.wait(1000, times=5)
+    assert ward.events() == ["death-unproven", "healed"]
+
+
+@pytest.mark.parametrize("past", ["never seen", "ended", "unwatched for long"])
+def test_old_jobs_stay_down(tmp_path: Path, past: str) -> None:
+    ward = Ward(tmp_path)
+    if past != "never seen":
+        ward.wait()
+        ward.ended = past == "ended"
+        ward.wait()
+    ward.restart()
+    ward.dead = {"b"}
+    ward.wait(5000 if past == "unwatched for long" else 10, times=3)
+    assert not ward.commands
+    assert "not-watched" in ward.log[-1]
+
+
+def test_the_first_format_is_read_after_a_reboot(tmp_path: Path) -> None:
+    shutil.copy(
+        Path(__file__).with_name("healing-1.json"), make_private(tmp_path / "policy/healing") / "j.json"
+    )
+    assert Charts(tmp_path, "now").of("j", Now(5100, 30)) == Chart(
+        2, -70, 1, -170, True, [-270], {"b": -270}, {"1": -270}, {"recover:ok": 1}, 7, 4
+    )
+
+
+@pytest.mark.parametrize(
+    ("fields", "complaint"),
+    [
+        ("migrate: {on: [xid]}", "migrate.on[0]: Input should be 'drain'"),
+        ("migrate: {on: [command]}", "need each other"),
+        ("migrate: {on: [nic], every: 6m}", "at least twice"),
+        ("recover: {tries: 2}", "recover: does nothing"),
+        ("spares: [a]", "spares: does nothing"),
+        ("on_node_loss: recover, recover: {lease: 1s}", "between 2s and 1h"),
+    ],
+)
+def test_mistakes_in_the_file(fields: str, complaint: str) -> None:
+    with pytest.raises(PolicyFileError) as caught:
+        rules_with(fields)
+    assert complaint in caught.value.evidence[0]
+
+
+@settings(max_examples=50, deadline=None, derandomize=True)
+@given(st.text())
+def test_whatever_a_health_command_prints(text: str) -> None:
+    found = list(of_command(f"{text}\n# n2\nn22\n n1 {text}", {"n1", "n2"}))
+    assert {symptom.node for symptom in found} == {"n1"}
+    assert all(symptom.evidence and symptom.evidence.isprintable() for symptom in found)

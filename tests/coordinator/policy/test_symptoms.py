@@ -1,0 +1,115 @@
+"""From a node's sensors to symptoms, with stand-ins for NVML and InfiniBand's sysfs."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.coordinator.node.health import History, Sensors
+from cw_snapshot.coordinator.node.health_nics import rdma_ports
+from cw_snapshot.coordinator.node.health_nvml import LIBRARY
+from cw_snapshot.coordinator.policy.document import Migrate
+from cw_snapshot.coordinator.policy.symptoms import Readings, of_readings
+
+RULES = Migrate(on=["gpu", "nic"])
+PATIENT = timedelta(seconds=60)
+
+
+@pytest.fixture(scope="module")
+def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    path = tmp_path_factory.mktemp("nvml") / "nvml.so"
+    subprocess.run(
+        ["cc", "-shared", "-fPIC", "-o", path, Path(__file__).with_name("fake_nvml.c")], check=True
+    )
+    return path
+
+
+@pytest.fixture
+def sensors(library: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sensors]:
+    monkeypatch.setenv(LIBRARY, str(library))
+    monkeypatch.setenv("FAKE_NVML", str(tmp_path))
+    made = Sensors(PATIENT)
+    yield made
+    made.driver.close()
+
+
+def read(sensors: Sensors, stay: float = 600) -> Readings:
+    return Readings.model_validate(sensors.read(["gpu"], 600, stay))
+
+
+def judge(readings: Readings) -> str:
+    return "; ".join("fatal " * s.fatal + s.evidence for s in of_readings("n", readings, RULES))
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "expected"),
+    [
+        ("pending", 1, "GPU 1: a row remap is pending"),
+        ("failed", 1, "GPU 1: a row remap has failed"),
+        ("ecc", 999, ""),
+        ("ecc", 1000, "GPU 1: 1000 corrected ECC errors within 10 min"),
+        ("action", 4, "GPU 1: the driver asks for a drain and reset"),
+        ("xid", 31, ""),
+        ("xid", 92, "GPU 1: Xid 92, many single-bit errors"),
+        ("xid", 79, "fatal GPU 1: Xid 79, fell off the bus"),
+        ("status", 15, "fatal GPU 1: the driver has lost it"),
+    ],
+)
+def test_gpu_signs(sensors: Sensors, tmp_path: Path, name: str, value: int, expected: str) -> None:
+    assert judge(read(sensors)) == ""
+    (tmp_path / name).write_text(str(value))
+    assert judge(read(sensors)) == judge(read(sensors)) == expected
+
+
+def test_heat_must_last(sensors: Sensors, tmp_path: Path) -> None:
+    found = []
+    for degrees in (99, 99, 60, 91, 90, 92):
+        (tmp_path / "heat").write_text(str(degrees))
+        found.append(judge(read(sensors, stay=0)))
+    assert found == [*[""] * 5, "GPU 1: 90 °C, the limit is 89 °C"]
+
+
+def test_a_driver_that_hangs_or_crashes_spares_the_agent(sensors: Sensors, tmp_path: Path) -> None:
+    (tmp_path / "hang").write_text("1")
+    sensors.limit = timedelta(milliseconds=50)
+    assert not read(sensors).complete
+    assert sensors.driver.asked is not None
+    sensors.driver.asked -= 30
+    assert judge(read(sensors)).startswith("fatal NVML has hung")
+    (tmp_path / "hang").rename(tmp_path / "crash")
+    sensors.limit = PATIENT
+    assert read(sensors).problems == ["NVML crashes its caller"]
+    (tmp_path / "crash").unlink()
+    assert len(read(sensors).gpus) == 2
+
+
+def test_without_nvml(sensors: Sensors, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(LIBRARY, str(tmp_path / "none.so"))
+    assert "NVML can't be loaded" in read(sensors).problems[0]
+
+
+def test_infiniband(tmp_path: Path) -> None:
+    port, history = tmp_path / "mlx5_0/ports/1", History()
+    (port / "counters").mkdir(parents=True)
+    (port / "counters/port_rcv_errors").write_text("N/A (no PMA)\n")
+
+    def at(now: float, state: str, downed: int, errors: int) -> str:
+        for name, value in (
+            ("state", state),
+            ("counters/link_downed", downed),
+            ("counters/symbol_error", errors),
+        ):
+            (port / name).write_text(f"{value}\n")
+        nics = [history.nic(nic, now, 600) for nic in rdma_ports(tmp_path)]
+        return judge(Readings.model_validate({"nics": nics}))
+
+    assert at(0, "1: DOWN", 50, 9000) == at(100, "1: DOWN", 50, 9000) == "", "unused, with an old past"
+    assert at(110, "4: ACTIVE", 52, 9000) == at(120, "4: ACTIVE", 0, 0) == ""
+    assert at(130, "4: ACTIVE", 1, 0) == "mlx5_0:1 lost its carrier 3 times within 10 min"
+    assert at(9000, "4: ACTIVE", 9, 0) == "", "nobody knows when these happened"
+    assert at(9010, "1: DOWN", 10, 1000) == "mlx5_0:1 had 1000 errors within 10 min"
+    assert at(9700, "1: DOWN", 10, 1000) == "mlx5_0:1 has had no carrier for 690 s"

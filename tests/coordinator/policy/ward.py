@@ -1,0 +1,122 @@
+"""One job under a policy that heals, with made-up nodes, commands and time, and a real chart on disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, cast
+
+from cw_snapshot.coordinator.lead.stragglers import Verdict
+from cw_snapshot.coordinator.policy.case import Case, Shared
+from cw_snapshot.coordinator.policy.charts import Charts
+from cw_snapshot.coordinator.policy.clocks import Now
+from cw_snapshot.coordinator.policy.commands import Ended
+from cw_snapshot.coordinator.policy.examining import Findings, Pulse
+from cw_snapshot.coordinator.policy.moving import Moving
+from cw_snapshot.coordinator.policy.reading import parse_policy
+from cw_snapshot.coordinator.policy.recovering import Recovering
+from cw_snapshot.coordinator.policy.rules import Rules, rules_of
+from cw_snapshot.coordinator.policy.symptoms import Symptom
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+
+_RECOVERED = {
+    "recovered": True, "snapshot": "S", "level": "durable", "proofs": {}, "trees": [],
+    "redone_seconds": 7.0, "redone_steps": 3, "death_to_first_step_seconds": 4.0,
+}  # fmt: skip
+
+
+def rules_with(fields: str) -> Rules:
+    policy = f"name: p, selector: {{job_id: j}}, schedule: {{every: 1h}}, {fields}"
+    return rules_of(parse_policy(f"version: 1\npolicies: [{{{policy}}}]", Path("p.yaml")))["p"]
+
+
+class RunnerKilledError(Exception):
+    pass
+
+
+class Ward:
+    """Plays the examiner and the work."""
+
+    def __init__(
+        self, folder: Path, fields: str = "on_node_loss: recover, migrate: {on: [nic, slow]}"
+    ) -> None:
+        self.folder, self.rules = folder, rules_with(fields)
+        self.job = ClusterJob("j", 0, ["a", "b"], [], "")
+        self.time, self.booted, self.clock_error = 0.0, -50.0, 0.0
+        self.sick: set[str] = set()
+        self.dead: set[str] = set()
+        self.ended = self.fatal = False
+        self.verdict = Verdict("none")
+        self.result = "ok"
+        """Or an error code, or `killed`."""
+        self.commands: list[tuple[float, Sequence[str]]] = []
+        self.log: list[str] = []
+        self.restart()
+
+    def now(self) -> Now:
+        return Now(1e9 + self.time + self.clock_error, self.time - self.booted)
+
+    def restart(self) -> None:
+        shared, us = Shared(Charts(self.folder, str(self.booted)), self.log.append, self.now), cast(Any, self)
+        self.case = shared.cases["j"] = Case(
+            "j", self.rules, us, us, shared, shared.charts.of("j", self.now())
+        )
+        self._parts = Recovering(self.case), Moving(self.case)
+
+    def wait(self, seconds: float = 100, times: int = 1) -> None:
+        async def look() -> None:
+            with suppress(RunnerKilledError):
+                for part in self._parts:
+                    await part.look()
+                return
+            self.restart()
+
+        for _ in range(times):
+            self.time += seconds
+            asyncio.run(look())
+
+    def events(self) -> list[str]:
+        found = [self.case.events.get_nowait() for _ in range(self.case.events.qsize())]
+        return [more.get("code", event) for event, _, more in found]
+
+    async def command(self, words: Sequence[str], _: Rules) -> Ended:
+        spares = words[words.index("--to") + 1].split(",")
+        assert not set(spares) & (self.sick | self.dead)
+        if self.result != "busy":
+            self.commands.append((self.time, words))
+        if self.result == "killed":
+            raise RunnerKilledError
+        if self.result != "ok":
+            return Ended(3, {"code": self.result})
+        recovers = words[0] == "recover"
+        new = dict(zip(self.silent(self.job) if recovers else words[3].split(","), spares, strict=True))
+        nodes = [new.get(node, node) for node in self.job.nodes]
+        self.job = replace(self.job, nodes=nodes, incarnation=self.job.incarnation + recovers)
+        return Ended(0, _RECOVERED if recovers else {})
+
+    def record(self, _: str) -> ClusterJob:
+        return self.job
+
+    def silent(self, job: ClusterJob) -> list[str]:
+        return [node for node in job.nodes if node in self.dead]
+
+    def pulse(self, job: ClusterJob) -> Pulse:
+        return Pulse(lost=lost) if (lost := self.silent(job)) else Pulse(not self.ended, self.ended)
+
+    def examine(self, _: ClusterJob, nodes: Sequence[str], __: Any) -> Findings:
+        return Findings([Symptom(node, "nic", "it flaps", self.fatal) for node in nodes if node in self.sick])
+
+    def read_spares(self, *_: Any) -> None:
+        pass
+
+    def straggler(self, _: ClusterJob) -> Verdict:
+        return self.verdict
+
+    def idle(self, job: ClusterJob, named: Sequence[str]) -> list[str]:
+        return [node for node in named or "abcdefghij" if node not in (*job.nodes, *self.dead)]
+
+    def choose(self, _: ClusterJob, count: int, healthy: Sequence[str], **__: Any) -> Sequence[str]:
+        return healthy[:count]

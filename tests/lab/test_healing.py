@@ -1,0 +1,176 @@
+"""The real policy runner heals a job in a lab."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.lab import namespaces, network
+from tests.engine import eventually
+from tests.lab.cluster import Cluster
+from tests.lab.conftest import Losses
+
+pytestmark = pytest.mark.lab
+
+POLICY = """\
+version: 1
+policies:
+  - name: p
+    selector: {job_id: train}
+    schedule: {every: 1d}
+    triggers: [on_signal]
+    max_pause: 60s
+"""
+
+
+class Runner:
+    def __init__(self, cluster: Cluster) -> None:
+        self.engine = cluster.engine
+        self.file, self.log, self.metrics = (self.engine.folder / n for n in ("p.yaml", "p.log", "p.prom"))
+        self.process: subprocess.Popen[bytes] | None = None
+
+    def start(self, *fields: str) -> None:
+        self.file.write_text(POLICY + "".join(f"    {field}\n" for field in fields))
+        self.file.chmod(0o600)
+        with self.log.open("w") as log:
+            words = ("policy", "run", self.file, "--metrics-file", self.metrics)
+            self.process = self.engine.start(*words, stderr=log)
+
+    def says(self, text: str, where: Path | None = None) -> None:
+        path = where or self.log
+        eventually(text, lambda: path.exists() and text in path.read_text(), 120, 0.1)
+
+    def stop(self) -> None:
+        if process := self.process:
+            self.process = None
+            process.terminate()
+            try:
+                assert process.wait(90) == 0
+            finally:
+                process.kill()
+                print(self.log.read_text())
+
+    @property
+    def nodes(self) -> list[str]:
+        job = self.engine.store.cluster.find("train")
+        assert job is not None
+        return job.nodes
+
+
+@pytest.fixture
+def runner(cluster: Cluster) -> Iterator[Runner]:
+    made = Runner(cluster)
+    cluster.train("n1,n2", run=("--nproc-per-node", "1"))
+    yield made
+    made.stop()
+
+
+def flap(cluster: Cluster, node: str) -> None:
+    for _ in range(3):
+        network.cut(cluster.lab.plan, cluster.lab.node(node), "eth1", silent=False)
+        network.mend(cluster.lab.plan, cluster.lab.node(node), "eth1")
+
+
+def crash(cluster: Cluster) -> None:
+    """Kill the ranks on the nodes that are alive."""
+    for pid in namespaces.processes([node.namespace for node in cluster.lab.plan.members]):
+        with suppress(OSError):
+            words = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+            if words[1:3] == ["-u", str(cluster.program[0])]:
+                os.kill(pid, signal.SIGKILL)
+
+
+def test_a_node_dies(cluster: Cluster, runner: Runner, undisturbed: Losses) -> None:
+    cluster.take()
+    runner.start("on_node_loss: recover", "spares: [n4]")
+    runner.says("watching n1, n2")
+    cluster.lab.kill("n2")
+    runner.says("recovered from the durable snapshot")
+    runner.says("(healed")
+    runner.says('recoveries_total{job_id="train",policy="p",result="ok"} 1', runner.metrics)
+    assert runner.nodes == ["n1", "n4"]
+    assert cluster.finish() == undisturbed
+
+
+def test_a_nic_flaps(cluster: Cluster, runner: Runner, undisturbed: Losses) -> None:
+    events = cluster.engine.folder / "events"
+    rules = "migrate: {on: [nic], every: 1s, per_hour: 1, cool_down: 0}"
+    runner.start(rules)
+    runner.says("examining its nodes for nic\n")
+    flap(cluster, "n3")
+    flap(cluster, "n2")
+    runner.says("moving n2 -> n4: n2 (nic): eth1 lost its carrier 3 times")
+    runner.stop()  # lets the move finish
+    runner.says("n3 is sick")
+    runner.says("moved n2 -> n4")
+    flap(cluster, "n4")
+    runner.start(rules, f"hooks: {{on_error: ['cat > {events}']}}")
+    runner.says("out-of-moves", events)
+    assert "n4 (nic)" in json.loads(events.read_text())["evidence"][0]
+    assert "0 of 1 moves left" in cluster.engine.ok("policy", "explain", runner.file).out
+    assert runner.nodes == ["n1", "n4"]
+    assert cluster.finish() == undisturbed
+
+
+@pytest.mark.slow
+def test_the_lease_proves_a_death_under_a_take(cluster: Cluster, runner: Runner, undisturbed: Losses) -> None:
+    cluster.take()
+    runner.start("on_node_loss: recover", "recover: {lease: 6s}")
+    runner.says("its lease is armed")
+    assert runner.process is not None
+    takes = cluster.lab.folder / "nodes/n2"
+    before = set(takes.glob("**/*-take-*"))
+    runner.process.send_signal(signal.SIGUSR1)
+    eventually("a take has reached n2", lambda: set(takes.glob("**/*-take-*")) - before)
+    cluster.lab.kill("n2", confirmed=False)
+    runner.says("recovered from")
+    runner.says("(healed")
+    assert cluster.finish() == undisturbed
+
+
+@pytest.mark.slow
+def test_a_loss_between_two_runners(cluster: Cluster, runner: Runner, undisturbed: Losses) -> None:
+    cluster.take()
+    runner.start("on_node_loss: recover")
+    runner.says("watching n1, n2")
+    runner.stop()
+    cluster.lab.kill("n2")
+    crash(cluster)
+    runner.start("on_node_loss: recover")
+    runner.says("recovered from")
+    assert cluster.finish() == undisturbed
+
+
+@pytest.mark.slow
+def test_a_job_that_failed_by_itself_stays_down(cluster: Cluster, runner: Runner) -> None:
+    cluster.take()
+    runner.start("on_node_loss: recover")
+    runner.says("watching n1, n2")
+    crash(cluster)
+    runner.says('"watched": null', cluster.engine.state / "policy/healing/train.json")
+    cluster.lab.kill("n2")
+    runner.says("not recovered (not-watched)")
+
+
+@pytest.mark.slow
+def test_a_drain_and_a_mark(cluster: Cluster, runner: Runner, undisturbed: Losses) -> None:
+    marks = cluster.engine.folder / "marks"
+    fields = f"every: 1s, cool_down: 0, drain_source: true, command: [cat, {marks}]"
+    runner.start("on_node_loss: recover", f"migrate: {{on: [drain, command, slow, gpu], {fields}}}")
+    runner.says("the health command failed")
+    cluster.lab.drain("n1", "new firmware")
+    runner.says("moved n1 -> n3")
+    runner.says("new firmware")
+    marks.write_text("n2 a fan rattles\n")
+    runner.says("moved n2 -> n4")
+    runner.says("a fan rattles")
+    runner.says('straggler{job_id="train",kind="unknown"', runner.metrics)
+    assert "recovering" not in runner.log.read_text()
+    assert cluster.finish() == undisturbed
