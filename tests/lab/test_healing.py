@@ -56,6 +56,7 @@ class Runner:
             finally:
                 process.kill()
                 print(self.log.read_text())
+            assert not any(word in self.log.read_text() for word in ("Traceback", "(internal)"))
 
     @property
     def nodes(self) -> list[str]:

@@ -9,11 +9,17 @@ from functools import cache
 from typing import Any, TypeVar
 
 _T = TypeVar("_T")
+_STARTING = threading.Lock()
+
+
+def event_loop() -> asyncio.AbstractEventLoop:
+    """This process's loop. It starts on the first call and never stops."""
+    with _STARTING:  # `cache` alone would let two threads start one each
+        return _start()
 
 
 @cache
-def event_loop() -> asyncio.AbstractEventLoop:
-    """This process's loop. It starts on the first call and never stops."""
+def _start() -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="calls", daemon=True).start()
     return loop
