@@ -120,10 +120,9 @@ def _print(report: RecoverReport) -> None:
     if report.snapshot is None:
         click.echo(f"job {report.job} needs no recovery: it is whole, was stopped, or has ended by itself")
         return
+    lost = ", ".join(report.lost_nodes)
     goes = "goes on" if report.recovered else "would go on"
-    click.echo(
-        f"job {report.job} lost {', '.join(report.lost_nodes)}, and {goes} from {report.snapshot} ({report.level})"
-    )
+    click.echo(f"job {report.job} lost {lost}, and {goes} from {report.snapshot} ({report.level})")
     for tree in report.trees:
         if tree["from"] != tree["to"]:
             click.echo(f"  tree {tree['tree']}: {tree['from']} -> {tree['to']}")
@@ -133,6 +132,4 @@ def _print(report: RecoverReport) -> None:
     if report.death_to_first_step_seconds is not None:
         click.echo(f"  first step {report.death_to_first_step_seconds:.1f} s after {since}")
     elif report.recovered:
-        click.echo(
-            f"  running {report.death_to_running_seconds:.1f} s after {since}; no step is printed"
-        )
+        click.echo(f"  running {report.death_to_running_seconds:.1f} s after {since}; no step is printed")
