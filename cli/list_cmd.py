@@ -31,15 +31,16 @@ def describe(commit: Commit, *, pinned: bool, marked: bool) -> dict[str, Any]:
     }
 
 
-def _row(commit: Commit, *, pinned: bool, marked: bool) -> tuple[str, ...]:
+def _row(commit: Commit, *, pinned: bool, marked: bool, draft: bool) -> tuple[str, ...]:
     taken = commit.summary.get("take", {})
     pages = taken.get("pages", {})
     pause = taken.get("pause_seconds")
+    marks = {"pinned": pinned, "bad": marked, "recoverable": draft}
     return (
         commit.snapshot,
         commit.job,
         commit.name or "-",
-        ", ".join(word for word, true in (("pinned", pinned), ("bad", marked)) if true) or "-",
+        ", ".join(word for word, true in marks.items() if true) or "-",
         str(commit.incarnation),
         str(len(commit.nodes)),
         str(commit.summary.get("processes", "?")),
@@ -55,21 +56,25 @@ def _row(commit: Commit, *, pinned: bool, marked: bool) -> tuple[str, ...]:
 def list_command(context: Context, job: str | None) -> int:
     """List all snapshots in the repository, or only those of JOB, oldest first.
 
-    A snapshot marked as bad is damaged or failed to restore; `latest:JOB` skips it.
+    A snapshot marked as bad is damaged or failed to restore; `latest:JOB` skips it. One marked as
+    recoverable is not durable: it is in the nodes' caches, and only a recovery can use it.
     """
+    from cw_snapshot.coordinator.lead.drafts import Drafts, ordered_with
     from cw_snapshot.storage.marks import bad_snapshots
-    from cw_snapshot.storage.order import clock_notes, in_order, timeline
+    from cw_snapshot.storage.order import clock_notes, timeline
     from cw_snapshot.storage.pins import list_pins
 
     repository = context.repository()
     refs = repository.list_snapshots(job)
-    if job is not None and not refs:
+    caches = Drafts(context.settings, job)
+    drafts = caches.recoverable(repository, refs)
+    if job is not None and not refs and not drafts:
         raise SnapshotNotFoundError(token=f"latest:{job}")
     commits, damaged = repository.read_commits(refs)
     pinned, bad = list_pins(repository), bad_snapshots(repository, job)
     now = datetime.now(UTC)
-    ordered = in_order(commits, now)
-    commits, notes = timeline(ordered), clock_notes(ordered, now)
+    ordered = ordered_with(commits, drafts)
+    commits, notes = timeline(ordered), clock_notes(ordered, now) + caches.notes
 
     def text() -> None:
         heads = (
@@ -84,10 +89,15 @@ def list_command(context: Context, job: str | None) -> int:
             "STORED",
             "PAUSE",
         )
-        print_table(heads, [_row(c, pinned=c.ref in pinned, marked=c.ref in bad) for c in commits])
+        print_table(
+            heads, [_row(c, pinned=c.ref in pinned, marked=c.ref in bad, draft=c in drafts) for c in commits]
+        )
 
     document = {
-        "snapshots": [describe(c, pinned=c.ref in pinned, marked=c.ref in bad) for c in commits],
+        "snapshots": [
+            describe(c, pinned=c.ref in pinned, marked=c.ref in bad) for c in commits if c not in drafts
+        ],
+        "recoverable": [describe(c, pinned=False, marked=False) for c in commits if c in drafts],
         "damaged": [e.message for e in damaged],
         "notes": notes,
     }

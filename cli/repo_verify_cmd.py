@@ -52,6 +52,7 @@ def verify_command(
     damaged packs. A take that stores the same pages again also repairs older snapshots; `verify SNAP --mark`
     then clears the mark.
     """
+    from cw_snapshot.coordinator.lead.drafts import Drafts
     from cw_snapshot.storage.marks import distrust_packs, mark_bad
     from cw_snapshot.storage.verify_all import verify_repository
 
@@ -69,6 +70,8 @@ def verify_command(
         distrust_packs(repository, result.problems)
         for ref in result.lost:
             mark_bad(repository, ref)
+        if result.lost:
+            Drafts(context.settings).forget(repository, result.lost)
     document = {
         "ok": not result.problems,
         "sound": [f"{ref.job}/{ref.snapshot}" for ref in result.sound],

@@ -26,11 +26,13 @@ def rm_command(context: Context, force: bool, snapshots: tuple[str, ...]) -> Non
     All names are resolved before anything is deleted. The data stays in the repository until `repo prune`
     frees it.
     """
+    from cw_snapshot.coordinator.lead.drafts import Drafts
     from cw_snapshot.storage.pins import list_pins, unpin
 
     repository = context.repository()
     names: list[str] = []
-    found = {token: repository.find(token) for token in snapshots}
+    drafts = Drafts(context.settings)
+    found = {token: drafts.find(repository, token) for token in snapshots}
     for token, ref in found.items():
         if token.startswith("latest:") and (last := repository.history(ref.job)[-1]) != ref:
             raise UsageError(
@@ -43,7 +45,7 @@ def rm_command(context: Context, force: bool, snapshots: tuple[str, ...]) -> Non
         raise SnapshotPinnedError(count=len(kept), evidence=kept)
     for ref in refs:
         try:
-            repository.delete_snapshot(ref)
+            drafts.delete(repository, ref)
             if ref in pinned:
                 unpin(repository, ref)
         except CwError as error:

@@ -68,6 +68,9 @@ def _state(operation: Summary) -> str:
 
 
 def _result(operation: Summary) -> str:
+    if (kept := operation.get("recoverable")) and not operation["snapshot"]:
+        why = str(operation["message"] or "").split()
+        return " ".join([f"{kept['snapshot']} became recoverable.", *why])
     if operation["message"]:
         return " ".join(str(operation["message"]).split())
     return str(operation["snapshot"] or "-") if operation["standing"] == "ok" else "-"

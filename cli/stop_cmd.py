@@ -57,6 +57,7 @@ def _stop(context: Context, job: str, limit: timedelta, assume_dead: tuple[str, 
     search = context.settings.cluster is not None and acting.ordinary_user() is None
     if known is not None or (search and not store.knows(job)):
         from cw_snapshot.coordinator.lead.cluster_jobs import end
+        from cw_snapshot.coordinator.lead.drafts import Drafts
 
         if known is not None:
             with suppress(OSError):  # a full disk must not keep a job running
@@ -65,6 +66,7 @@ def _stop(context: Context, job: str, limit: timedelta, assume_dead: tuple[str, 
         if known is not None:
             store.cluster.note_stop(known)
         if trees or known is not None:
+            Drafts(context.settings, job).job_stopped()
             nodes = [node for node, _ in trees]
             document = {"job": job, "nodes": nodes, "exit_codes": [facts.exit_code for _, facts in trees]}
             on = ", ".join(dict.fromkeys(nodes)) or "nodes that are assumed dead"

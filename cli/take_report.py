@@ -184,6 +184,8 @@ def print_report(report: TakeReport) -> None:
         click.echo(f"  {line}")
     seen, stored = (size_text(report.pages[key]) for key in ("seen_bytes", "stored_bytes"))
     click.echo(f"  {seen} seen, {stored} stored; durable after {seconds_text(report.durable_seconds)}")
+    if report.recoverable_seconds is not None:
+        click.echo(f"  recoverable from the nodes' caches after {seconds_text(report.recoverable_seconds)}")
 
 
 def print_tree_report(report: TreeReport) -> None:

@@ -100,6 +100,7 @@ def verify_command(context: Context, sample: str, seed: int | None, mark: bool, 
 
     Lists every problem. A restore always verifies what it reads.
     """
+    from cw_snapshot.coordinator.lead.drafts import Drafts
     from cw_snapshot.storage.marks import distrust_packs, mark_bad, unmark
     from cw_snapshot.storage.verify import verify_snapshot
 
@@ -115,6 +116,7 @@ def verify_command(context: Context, sample: str, seed: int | None, mark: bool, 
         distrust_packs(repository, result.problems)
     if mark and result.lost:
         mark_bad(repository, result.ref)
+        Drafts(context.settings, result.ref.job).forget(repository, [result.ref])
     elif mark and not result.harmed and result.chunks_read == result.chunks:
         unmark(repository, result.ref)
     document = {

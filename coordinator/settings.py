@@ -170,6 +170,10 @@ class Settings:
     """A take's buffer limit in bytes; None for a quarter of the available memory."""
     compression: Compression = Compression.AUTO
     """How hard a take tries to store less."""
+    cache_size: int = 0
+    """Bytes that an agent may keep of the newest snapshots; 0 for no cache."""
+    cache_dir: Path | None = None
+    """Where; None for the state directory."""
     trust: bool = False
     """A restore grants whatever uids, capabilities and modes a snapshot asks for."""
     keep_operations: int = 1000
@@ -244,6 +248,8 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "threads": partial(_parse_number, _MOST_THREADS),
     "limit_memory": parse_size,
     "compression": _parse_compression,
+    "cache_size": parse_size,
+    "cache_dir": _optional_path,
     "trust": _parse_switch,
     "keep_operations": partial(_parse_number, _MOST_KEPT),
     "keep_operations_for": parse_duration,

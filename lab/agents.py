@@ -18,7 +18,12 @@ PORT = 7431
 STATES = "node-states"
 """The folder in which a lab plays the scheduler (docs/spares.md)."""
 _AGENT = ("-I", "-m", "cw_snapshot.cli", "agent")
-_OF_THE_MACHINE = ("CW_SNAPSHOT_CRIU_BUNDLE", "CW_SNAPSHOT_LIBCUDA", "CW_SNAPSHOT_LIBNVML")
+_OF_THE_MACHINE = (
+    "CW_SNAPSHOT_CRIU_BUNDLE",
+    "CW_SNAPSHOT_LIBCUDA",
+    "CW_SNAPSHOT_LIBNVML",
+    "CW_SNAPSHOT_CACHE_SIZE",
+)
 """Settings that a lab's agents inherit from their caller: which criu and which driver to use."""
 _CLUSTER_SCHEMA = "cw-snapshot/cluster/1"
 

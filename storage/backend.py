@@ -124,6 +124,10 @@ class Backend(ABC):
         instead of waiting to retry. Several threads call `stopped`."""
         return self
 
+    def replicas(self, name: str) -> Iterator[Backend]:
+        """If an object is kept in several places: a view of each, for a reader that has found damage."""
+        return iter(())
+
     def clock(self) -> float | None:
         """The store's current time, on the scale of `modified`, or None if unavailable. Stores nothing,
         because it must also work on a full store."""

@@ -119,15 +119,16 @@ class Fetcher:
         chunk = self._table.ids[row : row + 1]
         for at in self._index.copies(chunk):
             table = chunk_table(chunk, np.zeros(1, np.int64), at[None], self._index)
-            if (table.pack[0], table.offset[0]) == (self._table.pack[row], self._table.offset[row]):
-                continue
             if table.raw[0] != len(place):  # one of the two indexes lies
                 continue
-            other = Fetcher(self._backend, self._index, table, self._key, self._sealer, others=False)
-            with suppress(IntegrityError):
-                for _, data in other.chunks(plan_reads(table, ReadLimits())[0]):
-                    place[:] = data
-                return True
+            same = (table.pack[0], table.offset[0]) == (self._table.pack[row], self._table.offset[row])
+            name = pack_name(self._index.packs[table.pack[0]])
+            for backend in self._backend.replicas(name) if same else [self._backend]:
+                other = Fetcher(backend, self._index, table, self._key, self._sealer, others=False)
+                with suppress(IntegrityError):
+                    for _, data in other.chunks(plan_reads(table, ReadLimits())[0]):
+                        place[:] = data
+                    return True
         return False
 
     def _open(

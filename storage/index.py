@@ -260,6 +260,20 @@ class ChunkIndex:
         """The ids of the chunks in these rows."""
         return np.column_stack([self._head[rows], self._tail[rows]])
 
+    def indexed(self, packs: Sequence[int]) -> list[IndexedPack]:
+        """Some rows of `packs`, as they were given."""
+        rows = np.flatnonzero(np.isin(self._pack, packs))
+        rows = rows[np.lexsort((self._offset[rows], self._pack[rows]))]
+        entries, at = np.zeros(len(rows), ENTRY), self.locations(rows)
+        entries["id"] = self.ids(rows)
+        for column in ("offset", "stored", "raw", "codec"):
+            entries[column] = getattr(at, column)
+        bounds = np.searchsorted(at.pack, packs, "left"), np.searchsorted(at.pack, packs, "right")
+        return [
+            IndexedPack(self.packs[pack], self.pack_sizes[pack], entries[begin:end], self.pack_salts[pack])
+            for pack, begin, end in zip(packs, *bounds, strict=True)
+        ]
+
     def raw_bytes(self, chosen: NDArray[np.bool_]) -> int:
         """Bytes of the chunks for which `chosen`, one flag per row, is true."""
         return int(self._raw[chosen].sum(dtype=np.uint64))

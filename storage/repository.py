@@ -160,9 +160,7 @@ class Repository:
         """
         created = (now or datetime.now(UTC)).astimezone(UTC)
         nodes, indexes = tuple(nodes), tuple(indexes)
-        before = self.list_snapshots(job)
-        if len(before) > MOST_BEFORE:
-            before = self.history(job)[-MOST_BEFORE:]
+        before = self.predecessors(job)
         for _ in range(_ID_TRIES):
             commit = Commit(
                 job=job,
@@ -173,11 +171,18 @@ class Repository:
                 indexes=indexes,
                 name=name,
                 summary=summary or {},
-                before=tuple(ref.snapshot for ref in before),
+                before=before,
             )
             if self.add_commit(commit):
                 return commit
         raise InternalError(what="no free snapshot id was found")
+
+    def predecessors(self, job: str) -> tuple[str, ...]:
+        """`Commit.before` for the job's next snapshot."""
+        before = self.list_snapshots(job)
+        if len(before) > MOST_BEFORE:
+            before = self.history(job)[-MOST_BEFORE:]
+        return tuple(ref.snapshot for ref in before)
 
     def add_commit(self, commit: Commit) -> bool:
         """Create the commit object of a snapshot that already has an id, such as one from another repository.

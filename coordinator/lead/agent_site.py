@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -11,6 +12,7 @@ from datetime import timedelta
 from functools import partial
 
 from cw_snapshot.coordinator.allocation import allocation_end, labels_here
+from cw_snapshot.coordinator.cache.repository import CachedRepository
 from cw_snapshot.coordinator.lead import failures, leases
 from cw_snapshot.coordinator.lead.agent_links import NodeLinks
 from cw_snapshot.coordinator.lead.cluster import AgentClient, Cluster, NoClusterError, answers_of, ask_all
@@ -20,6 +22,7 @@ from cw_snapshot.coordinator.lead.conduct import Conducted
 from cw_snapshot.coordinator.lead.containers import old_tree, place_into, record_in
 from cw_snapshot.coordinator.lead.move_verdict import located
 from cw_snapshot.coordinator.lead.placement import PlacementError, choose_nodes, member_names
+from cw_snapshot.coordinator.lead.replication import Replication
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.lead.site import Landing, Site
@@ -29,7 +32,7 @@ from cw_snapshot.coordinator.node.lease_holding import ContainerLeaseError
 from cw_snapshot.coordinator.protocol.barrier import Outcome, Phase
 from cw_snapshot.coordinator.protocol.epochs import Epochs
 from cw_snapshot.coordinator.protocol.links import Facts, Links
-from cw_snapshot.coordinator.protocol.orders import Order
+from cw_snapshot.coordinator.protocol.orders import Order, RestoreOrder
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.orders import to_wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
@@ -127,6 +130,8 @@ class AgentSite(Site):
             operation=self.op.id if self.op else new_name("plan"),
             repository_key=repository.config.master if repository else None,
         )
+        if isinstance(repository, CachedRepository) and isinstance(orders[0], RestoreOrder):
+            common.restore.whereabouts = json.dumps(asdict(repository.whereabouts(orders[0].snapshot)))
         begins = {m: to_wire(order, self.settings, gpu=gpu) for m, order in zip(members, orders, strict=True)}
         for begin in begins.values():
             begin.MergeFrom(common)
@@ -145,7 +150,7 @@ class AgentSite(Site):
             )
 
     def before(self, phase: Phase) -> None:
-        if phase is Phase.PAGES:
+        if phase in (Phase.PAGES, Phase.UPLOAD):
             self.stage(phase)
         elif self.op:
             self.op.phase(phase)
@@ -176,6 +181,12 @@ class AgentSite(Site):
 
     def watch(self, request: TakeRequest) -> Callable[[], bool]:
         return StillRuns(self.store.cluster, self.job(request.job), self.cluster)
+
+    def replication(self, repository: Repository) -> Replication | None:
+        assert self.op is not None
+        if not any(facts.cache for facts in self.connect(self.op.job, self.nodes).values()):
+            return None
+        return Replication(self.cluster, self.settings, self.op, self.nodes, repository)
 
     def knows_nccl(self, job: str) -> bool:
         return all(facts.protocol >= NCCL_PROTOCOL for facts in self.connect(job, self.nodes).values())

@@ -69,6 +69,8 @@ class TakeReport:
     """Seconds from the start until all members had finished each phase."""
     phase_durations: dict[str, float] = field(default_factory=dict)
     durable_seconds: float = 0.0
+    recoverable_seconds: float | None = None
+    """None unless the snapshot is in the caches of two nodes."""
     stopped_job: bool = False
     notes: list[str] = field(default_factory=list)
     local: TreeReport | None = None
@@ -114,6 +116,7 @@ class TakeReport:
         return common | {
             "pause_seconds": self.pause_seconds,
             "durable_seconds": self.durable_seconds,
+            "recoverable_seconds": self.recoverable_seconds,
             "findings": [finding.to_json() for finding in self.findings],
             "processes": self.processes,
             "pages": self.pages,

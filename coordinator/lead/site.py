@@ -32,6 +32,7 @@ from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.repository import Repository
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.lead.replication import Replication
     from cw_snapshot.coordinator.node.take_report import TreeReport
 
 
@@ -152,6 +153,10 @@ class Site(ABC):
     @abstractmethod
     def expected_durable(self, request: TakeRequest) -> float | None:
         """Seconds until a snapshot would be durable, if known. Leaves signal handlers alone."""
+
+    def replication(self, repository: Repository) -> Replication | None:
+        """The caches' part in this session's take, if any of its nodes has one."""
+        return None
 
     def knows_nccl(self, job: str) -> bool:
         """Whether all nodes can take communicators down. If not, they refuse jobs that have any."""

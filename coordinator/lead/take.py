@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
+from datetime import UTC, datetime
+from functools import cache
 
 from cw_snapshot.coordinator.lead.conduct import Conducted, Conductor
 from cw_snapshot.coordinator.lead.placement import member_names
@@ -16,12 +18,14 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
 from cw_snapshot.coordinator.protocol.cut import Cut
 from cw_snapshot.coordinator.records.jobs import check_identity
+from cw_snapshot.coordinator.records.operation_records import read_recoverable
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals
+from cw_snapshot.errors import CwError
 from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.commit import Commit, NodeManifest
+from cw_snapshot.storage.commit import Commit, NodeManifest, new_snapshot_id
 from cw_snapshot.storage.index import ChunkIndex
 from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.timely import commit_in_time
+from cw_snapshot.storage.timely import add_commit_in_time, commit_in_time
 
 
 def take(request: TakeRequest, site: Site, repository: Repository, progress: Progress) -> TakeReport:
@@ -40,6 +44,12 @@ def take(request: TakeRequest, site: Site, repository: Repository, progress: Pro
             _take(request, site, repository, report)
         except InterruptedBySignalError as error:
             raise TakeAbortedError(cause=error.message, fix="take again.") from error
+        except CwError as error:
+            if not report.snapshot and (kept := read_recoverable(site.op.folder)):
+                error.evidence.append(
+                    f"{kept['snapshot']} is not durable, but stays recoverable from the caches"
+                )
+            raise
         finally:
             site.op.result = report.to_json()
     if site.op.unwritten:
@@ -58,10 +68,11 @@ def plan_take(request: TakeRequest, site: Site) -> TakePlan:
 
 
 def _conductor(
-    request: TakeRequest, site: Site, repository: Repository | None, index: ChunkIndex
+    request: TakeRequest, site: Site, repository: Repository | None, index: ChunkIndex, shelf: str = ""
 ) -> Conductor:
     """Without a repository, the conductor runs a plan."""
     orders = [request.order(tree, plan_only=repository is None) for tree in range(len(site.nodes))]
+    orders = [replace(order, shelf=shelf) for order in orders]
     if request.gpu and site.knows_nccl(request.job):
         orders = [replace(order, nccl=site.settings.nccl_timeout) for order in orders]
     cut = Cut(*deadlines.cut_tries(site.settings.nccl_timeout))
@@ -77,21 +88,41 @@ def _take(request: TakeRequest, site: Site, repository: Repository, report: Take
     if request.name is not None:
         repository.refuse_name(request.name)
     index = repository.load_index()
-    conductor = _conductor(request, site, repository, index)
+    caches = site.replication(repository)
+    shelf = caches.shelf if caches and not caches.why_not and not request.stop else ""
+    conductor = _conductor(request, site, repository, index, shelf)
     report.local = site.tree_report
 
-    def conclude(done: Conducted) -> bool:
+    @cache
+    def draft() -> Commit:
+        _collect(request, site, conductor.result, report)
+        return _draft(request, site, report, caches.before if caches else ())
+
+    def before(phase: Phase) -> None:
+        if phase is Phase.UPLOAD:
+            assert caches is not None and site.op is not None
+            site.stage("replicate")
+            if caches.secure(draft(), index, report.node_facts):
+                report.recoverable_seconds = round(time.monotonic() - site.begun, 3)
+                site.op.recoverable(draft().snapshot, report.recoverable_seconds)
+                caches.drop_older()
+        site.before(phase)
+
+    def conclude(_done: Conducted) -> bool:
         if site.in_cluster:
             ignore_signals()  # all nodes have stored their part: too much to throw away
         site.stage("commit")
-        _collect(request, site, done, report)
-        report.snapshot = _commit(request, site, repository, index, report).snapshot
+        report.snapshot = _commit(repository, index, draft(), as_drafted=caches is not None)
         ignore_signals()
         report.durable_seconds = round(time.monotonic() - site.begun, 3)
         return not obstacles(report.findings)
 
-    done = conductor.lead(site.before, conclude, deadlines.undone(gpu=request.gpu))
+    done = conductor.lead(before, conclude, deadlines.undone(gpu=request.gpu))
     report.phase_ends, report.phase_durations = done.times, done.durations
+    if caches and report.snapshot:
+        caches.committed()
+        if caches.why_not and not request.stop:
+            report.notes.append(f"the snapshot is durable, but not cached: {caches.why_not}")
     site.raise_take_failure(done, report.snapshot)
     if request.stop:
         if found := obstacles(report.findings):
@@ -99,6 +130,8 @@ def _take(request: TakeRequest, site: Site, repository: Repository, report: Take
         left = site.end_silent(request.job, done)
         report.notes += left
         report.stopped_job = not left
+        if caches:
+            caches.drop_older()
     for remark in notes_of_take(repository, request.job, report.snapshot):
         report.warn("clocks", remark)
 
@@ -118,20 +151,28 @@ def _collect(request: TakeRequest, site: Site, done: Conducted, report: TakeRepo
         report.pause_seconds = max(times["went"] for times in report.node_times.values())
 
 
-def _commit(
-    request: TakeRequest, site: Site, repository: Repository, index: ChunkIndex, report: TakeReport
-) -> Commit:
+def _draft(request: TakeRequest, site: Site, report: TakeReport, before: tuple[str, ...]) -> Commit:
     incarnation, summary = site.summary(report)
-    stored = list(report.node_facts.values())
+    stored, now = list(report.node_facts.values()), datetime.now(UTC)
     if "container" in stored[0]:
         summary = {**summary, "owner": stored[0]["owner"], "containers": [s["container"] for s in stored]}
-    return commit_in_time(
-        repository,
-        index=index,
+    trees = zip(site.nodes, stored, strict=True)
+    return Commit(
         job=request.job,
+        snapshot=new_snapshot_id(now),
         incarnation=incarnation,
-        nodes=[NodeManifest(n, s["manifest"], s["size"]) for n, s in zip(site.nodes, stored, strict=True)],
-        indexes=[one["index"] for one in stored if one["index"]],
+        created=now,
+        nodes=tuple(NodeManifest(node, one["manifest"], one["size"]) for node, one in trees),
+        indexes=tuple(one["index"] for one in stored if one["index"]),
         name=request.name,
+        before=before,
         summary=summary,
     )
+
+
+def _commit(repository: Repository, index: ChunkIndex, draft: Commit, *, as_drafted: bool) -> str:
+    """Returns the snapshot's id. Unless `as_drafted`, the repository chooses it, and the predecessors."""
+    if as_drafted and add_commit_in_time(repository, draft, index=index):
+        return draft.snapshot
+    fields = {name: getattr(draft, name) for name in ("job", "incarnation", "indexes", "name", "summary")}
+    return commit_in_time(repository, index=index, nodes=draft.nodes, **fields).snapshot

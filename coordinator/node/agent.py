@@ -111,6 +111,13 @@ class Agent:
         self._standbys = Standbys(settings.state_dir)
         self.moves = MoveWatch(settings.state_dir, witness_of(node, settings.state_dir).renew)
 
+    def start_cache(self, address: str) -> None:
+        """Serve this node's cache, if it has one, on the host of HOST:PORT."""
+        if self._settings.cache_size:
+            from cw_snapshot.coordinator.node import caching
+
+            caching.start(self._node, self._settings, address)
+
     def admit(self, call: str, context: grpc.ServicerContext) -> dict[str, Any]:
         """Who calls, from where, and for whom.
 
@@ -131,6 +138,7 @@ class Agent:
             version=version("cw-snapshot"),
             node=self._node,
             boot_id=procfs.boot_id(),
+            cache=bool(self._settings.cache_size),
             interfaces=[
                 wire.Interface(name=name, addresses=addresses)
                 for name, addresses in spaces.addresses().items()
@@ -202,7 +210,7 @@ class Agent:
         return wire.Nothing()
 
     def ask(self, request: wire.Question) -> wire.Reply:
-        if _user() is not None:
+        if _user() is not None and request.topic not in topics.FOR_USERS:
             raise NotPermittedError()
         answer = topics.answer(request.topic, self._node, self._settings, json.loads(request.json))
         return wire.Reply(json=json.dumps(answer))

@@ -232,7 +232,8 @@ class RestoreWork(Work):
         if self._guarding:
             self._guarding.confirm()
         self.stopped_since = time.monotonic()  # time spent pouring does not count
-        return {"poured_bytes": poured}
+        sources = self._place.source_bytes
+        return {"poured_bytes": poured, **({"source_bytes": dict(sources)} if sources else {})}
 
     def _go(self) -> Facts:
         node, _ = self._restoring

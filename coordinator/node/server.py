@@ -62,6 +62,7 @@ def serve(agent: Agent, address: str, identity: Identity, ready: Callable[[], No
     except RuntimeError as error:
         raise PortTakenError(address=address) from error
     agent.moves.start(address)
+    agent.start_cache(address)
     server.start()
     agent.workers.warm(_WARM_AFTER)
     ready()

@@ -75,6 +75,7 @@ class TakeWork(Work):
             Phase.SHADOW: self._shadow,
             Phase.GO: self._go,
             Phase.PAGES: self._pages,
+            Phase.UPLOAD: self._upload,
         }
 
     @property
@@ -211,7 +212,9 @@ class TakeWork(Work):
         report.findings += node.notes
         report.stats, report.extra_memory_bytes = writer.stats, node.extra_memory_bytes
         self._note_time()
+        troubles = self._place.behind().troubles if self._place.behind else []
         return {
+            **({"uncached": troubles[0]} if troubles else {}),
             "manifest": manifest.digest,
             "size": manifest.size,
             "index": manifest.index,
@@ -220,6 +223,11 @@ class TakeWork(Work):
             "extra_memory_bytes": report.extra_memory_bytes,
             "seconds": round(time.monotonic() - begun, 3),
         }
+
+    def _upload(self) -> Facts:
+        assert self._place.behind is not None
+        self._place.behind().drain(self._place.progress)
+        return {}
 
     def _set_total(self, total: int) -> None:
         self._total = total
@@ -264,6 +272,8 @@ class TakeWork(Work):
         if self._writer is not None:
             self._writer.close()
             self._writer = None
+            if self._place.behind:
+                self._place.behind().close()
 
     # -- after a failure ----------------------------------------------------------------
 

@@ -12,10 +12,13 @@ _TOPICS: dict[str, str] = {
     "guard": "lease_holding:guard",
     "lease": "lease_witness:answer",
     "health": "health:readings",
+    "cache": "cache_topic:answer",
     "trees": "census:trees",
 }
 """MODULE:FUNCTION in this package. It takes the node's name, its settings and the question, runs in one of
 the agent's threads, and documents its fields."""
+FOR_USERS = ("cache",)
+"""Asked for ordinary users too. As with the store, the command checks whose snapshots they are."""
 
 
 class UnknownTopicError(CwError):

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.links import Facts
@@ -16,6 +17,9 @@ from cw_snapshot.coordinator.records.operations import Operation
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.repository import Repository
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cache.writing import WriteBehind
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +41,10 @@ class Workplace:
     begun: float = field(default_factory=time.monotonic)
     confer: Callable[[Facts], Facts] | None = None
     """One round with all other members; raises if no reply will come. None if there is no agent."""
+    behind: Callable[[], WriteBehind] | None = None
+    """For a take into the cache: the backend of `repository`."""
+    source_bytes: Mapping[str, int] | None = None
+    """For a restore from caches: what `repository` has read so far, by source."""
 
     @property
     def guard_log(self) -> Path:

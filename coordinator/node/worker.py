@@ -20,10 +20,13 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from cw_snapshot.coordinator import acting
+from cw_snapshot.coordinator.cache.reading import NearestFirst, Whereabouts
+from cw_snapshot.coordinator.cache.shelves import Cache
+from cw_snapshot.coordinator.cache.writing import WriteBehind
 from cw_snapshot.coordinator.limits import forbid_core_dumps, raise_descriptor_limit, refuse_low_limits
 from cw_snapshot.coordinator.node import spawning
 from cw_snapshot.coordinator.node.roles import work_for
@@ -245,6 +248,15 @@ def work_of(begin: wire.Begin, worker: Worker, settings: Settings, op: Operation
         name=f"{op.id}.{worker.node}.{begin.tree}",  # nodes of a lab share /dev/shm
         confer=worker.confer,
     )
+    own = Cache.of(worker.node, settings)
+    if begin.take.shelf:
+        behind = cache(lambda: WriteBehind(begin.repository, own.shelf(begin.job, begin.take.shelf)))
+        place = replace(place, repository=lambda: Repository.open(behind(), keys), behind=behind)
+    elif told := begin.restore.whereabouts:
+        near = NearestFirst(begin.repository, Whereabouts(**json.loads(told)), worker.node, own)
+        place = replace(
+            place, repository=partial(Repository.open, near, keys), source_bytes=near.source_bytes
+        )
     return work_for(from_wire(begin), place)
 
 

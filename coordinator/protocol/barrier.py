@@ -50,6 +50,8 @@ class Phase(StrEnum):
     SHADOW = "shadow"
     GO = "go"
     PAGES = "pages"
+    UPLOAD = "upload"
+    """Ends a take whose PAGES went to the nodes' caches."""
     PLAN = "plan"
     FETCH = "fetch"
     COMPLETE = "complete"

@@ -119,6 +119,7 @@ def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timed
         Phase.GO: GO + NETWORK + (GPU if gpu else timedelta()),
         Phase.RELEASE: GPU,
         Phase.PAGES: PAGES,
+        Phase.UPLOAD: PAGES,
     }
 
 

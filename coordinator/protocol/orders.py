@@ -48,12 +48,15 @@ class TakeOrder:
     fault: Fault | None = None
     nccl: timedelta | None = None
     """With `gpu`: take NCCL's communicators down, within this time. None for agents that can't."""
+    shelf: str = ""
+    """Where pages go first in the node's cache; empty to bypass it."""
 
     @property
     def phases(self) -> tuple[Phase, ...]:
         if self.plan_only:
             return PLAN_ONLY
-        return NCCL_TAKE if self.nccl else GPU_TAKE if self.gpu else TAKE
+        phases = NCCL_TAKE if self.nccl else GPU_TAKE if self.gpu else TAKE
+        return (*phases, Phase.UPLOAD) if self.shelf else phases
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.procfs import boot_id
 
 RECORD = "operation.json"
+RECOVERABLE = "recoverable.json"
 PROGRESS = "progress.json"
 """The progress file of a running operation. The record is written durably, twice; this separate file is
 written every second and may be lost."""
@@ -127,6 +128,17 @@ def read_record(folder: Path) -> dict[str, Any]:
 def read_progress(folder: Path) -> dict[str, Any]:
     """An operation's progress, now or when its command died; empty if unknown."""
     return _read(folder / PROGRESS)
+
+
+def read_recoverable(folder: Path) -> dict[str, Any]:
+    """If a take has become recoverable: its `snapshot`, `at` what time, after how many `seconds`."""
+    return _read(folder / RECOVERABLE)
+
+
+def last_recoverable(state_dir: Path, job: str) -> dict[str, Any]:
+    """The same for the job's newest take that has, whether it runs, has failed or has succeeded."""
+    found = (read_recoverable(folder) for folder, record in _takes(state_dir) if record["job"] == job)
+    return next(filter(None, found), {})
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -255,6 +267,7 @@ def summary(folder: Path) -> dict[str, Any]:
         "standing": stands,
         "phase": record.get("phase") or at.get("phase", ""),
         "phase_begun": at.get("phase_begun") if stands in (RUNNING, ELSEWHERE) else None,
+        "recoverable": read_recoverable(folder) or None,
         "progress": at.get("nodes", {}),
         "snapshot": record.get("result", {}).get("snapshot") or record.get("snapshot") or None,
     }

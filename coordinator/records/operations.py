@@ -11,7 +11,7 @@ import secrets
 import shutil
 import stat
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.records.jobs import now_text
 from cw_snapshot.coordinator.records.operation_records import (
     PROGRESS,
     RECORD,
+    RECOVERABLE,
     RUNNING,
     folder_of,
     forget_old,
@@ -63,6 +64,12 @@ class Operation:
     def progress(self, done: int, total: int, node: str | None = None) -> None:
         """Publish how many bytes of a phase a node has completed."""
         self._progress.done(node or self.node, done, total)
+
+    def recoverable(self, snapshot: str, seconds: float) -> None:
+        """Publish that a take has become recoverable. Never raises."""
+        with suppress(OSError):
+            told = {"snapshot": snapshot, "seconds": seconds, "at": now_text()}
+            write_json(self.folder / RECOVERABLE, told, durable=False)
 
     def keep_log(self, log: Path | None, error: BaseException | None) -> None:
         """Save criu's log from the work folder, if there is one yet, and name it in the error.

@@ -98,9 +98,9 @@ class Slow(Fault):
 class Proxy:
     """Carries connections to a server. Each request meets the next fault of the list, if it is meant."""
 
-    def __init__(self, port: int) -> None:
-        self._to = port
-        self._listener = socket.create_server(("127.0.0.1", 0))
+    def __init__(self, port: int, address: str = "127.0.0.1") -> None:
+        self._to, self._address = port, address
+        self._listener = socket.create_server((address, 0))
         self.port: int = self._listener.getsockname()[1]
         self.requests: list[str] = []
         """The first lines of all requests."""
@@ -110,7 +110,7 @@ class Proxy:
 
     @property
     def endpoint(self) -> str:
-        return f"http://127.0.0.1:{self.port}"
+        return f"http://{self._address}:{self.port}"
 
     def inject(self, *faults: Fault, into: Callable[[bytes], bool] = lambda _: True) -> None:
         """The next requests that are meant meet these faults, one each. `into` gets a request's head."""

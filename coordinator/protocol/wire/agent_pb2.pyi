@@ -14,7 +14,7 @@ class DescribeRequest(_message.Message):
     def __init__(self, job: _Optional[str] = ...) -> None: ...
 
 class NodeFacts(_message.Message):
-    __slots__ = ("protocol", "version", "node", "boot_id", "interfaces", "newest_epoch", "running_trees", "restores", "running_jobs", "standbys")
+    __slots__ = ("protocol", "version", "node", "boot_id", "interfaces", "newest_epoch", "running_trees", "restores", "running_jobs", "standbys", "cache")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -25,6 +25,7 @@ class NodeFacts(_message.Message):
     RESTORES_FIELD_NUMBER: _ClassVar[int]
     RUNNING_JOBS_FIELD_NUMBER: _ClassVar[int]
     STANDBYS_FIELD_NUMBER: _ClassVar[int]
+    CACHE_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     version: str
     node: str
@@ -35,7 +36,8 @@ class NodeFacts(_message.Message):
     restores: _containers.RepeatedScalarFieldContainer[str]
     running_jobs: _containers.RepeatedScalarFieldContainer[str]
     standbys: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, protocol: _Optional[int] = ..., version: _Optional[str] = ..., node: _Optional[str] = ..., boot_id: _Optional[str] = ..., interfaces: _Optional[_Iterable[_Union[Interface, _Mapping]]] = ..., newest_epoch: _Optional[int] = ..., running_trees: _Optional[_Iterable[int]] = ..., restores: _Optional[_Iterable[str]] = ..., running_jobs: _Optional[_Iterable[str]] = ..., standbys: _Optional[_Iterable[str]] = ...) -> None: ...
+    cache: bool
+    def __init__(self, protocol: _Optional[int] = ..., version: _Optional[str] = ..., node: _Optional[str] = ..., boot_id: _Optional[str] = ..., interfaces: _Optional[_Iterable[_Union[Interface, _Mapping]]] = ..., newest_epoch: _Optional[int] = ..., running_trees: _Optional[_Iterable[int]] = ..., restores: _Optional[_Iterable[str]] = ..., running_jobs: _Optional[_Iterable[str]] = ..., standbys: _Optional[_Iterable[str]] = ..., cache: bool = ...) -> None: ...
 
 class Interface(_message.Message):
     __slots__ = ("name", "addresses")
@@ -256,7 +258,7 @@ class Begin(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., operation: _Optional[str] = ..., job: _Optional[str] = ..., repository: _Optional[str] = ..., pause_limit_seconds: _Optional[float] = ..., take: _Optional[_Union[BeginTake, _Mapping]] = ..., restore: _Optional[_Union[BeginRestore, _Mapping]] = ..., move: _Optional[_Union[BeginMove, _Mapping]] = ..., tree: _Optional[int] = ..., protocol: _Optional[int] = ..., repository_key: _Optional[bytes] = ...) -> None: ...
 
 class BeginTake(_message.Message):
-    __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only", "nccl_seconds")
+    __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only", "nccl_seconds", "shelf")
     ROOT_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
@@ -264,6 +266,7 @@ class BeginTake(_message.Message):
     GPU_FIELD_NUMBER: _ClassVar[int]
     PLAN_ONLY_FIELD_NUMBER: _ClassVar[int]
     NCCL_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    SHELF_FIELD_NUMBER: _ClassVar[int]
     root: int
     stop: bool
     force: bool
@@ -271,10 +274,11 @@ class BeginTake(_message.Message):
     gpu: bool
     plan_only: bool
     nccl_seconds: float
-    def __init__(self, root: _Optional[int] = ..., stop: bool = ..., force: bool = ..., compression: _Optional[str] = ..., gpu: bool = ..., plan_only: bool = ..., nccl_seconds: _Optional[float] = ...) -> None: ...
+    shelf: str
+    def __init__(self, root: _Optional[int] = ..., stop: bool = ..., force: bool = ..., compression: _Optional[str] = ..., gpu: bool = ..., plan_only: bool = ..., nccl_seconds: _Optional[float] = ..., shelf: _Optional[str] = ...) -> None: ...
 
 class BeginRestore(_message.Message):
-    __slots__ = ("manifest", "manifest_size", "snapshot", "incarnation", "record", "own_addresses", "peer_addresses", "endpoints", "files", "redirect_to", "plan_only", "former_addresses", "trust", "into")
+    __slots__ = ("manifest", "manifest_size", "snapshot", "incarnation", "record", "own_addresses", "peer_addresses", "endpoints", "files", "redirect_to", "plan_only", "former_addresses", "trust", "into", "whereabouts")
     class OwnAddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -317,6 +321,7 @@ class BeginRestore(_message.Message):
     FORMER_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     TRUST_FIELD_NUMBER: _ClassVar[int]
     INTO_FIELD_NUMBER: _ClassVar[int]
+    WHEREABOUTS_FIELD_NUMBER: _ClassVar[int]
     manifest: str
     manifest_size: int
     snapshot: str
@@ -331,7 +336,8 @@ class BeginRestore(_message.Message):
     former_addresses: _containers.ScalarMap[str, str]
     trust: bool
     into: Placeholder
-    def __init__(self, manifest: _Optional[str] = ..., manifest_size: _Optional[int] = ..., snapshot: _Optional[str] = ..., incarnation: _Optional[int] = ..., record: _Optional[str] = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., files: _Optional[str] = ..., redirect_to: _Optional[str] = ..., plan_only: bool = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., trust: bool = ..., into: _Optional[_Union[Placeholder, _Mapping]] = ...) -> None: ...
+    whereabouts: str
+    def __init__(self, manifest: _Optional[str] = ..., manifest_size: _Optional[int] = ..., snapshot: _Optional[str] = ..., incarnation: _Optional[int] = ..., record: _Optional[str] = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., files: _Optional[str] = ..., redirect_to: _Optional[str] = ..., plan_only: bool = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., trust: bool = ..., into: _Optional[_Union[Placeholder, _Mapping]] = ..., whereabouts: _Optional[str] = ...) -> None: ...
 
 class Placeholder(_message.Message):
     __slots__ = ("pid", "starttime", "tether")

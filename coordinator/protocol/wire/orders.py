@@ -51,6 +51,7 @@ def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
                 force=order.force,
                 compression=settings.compression.value,
                 gpu=order.gpu,
+                shelf=order.shelf,
                 nccl_seconds=order.nccl.total_seconds() if order.nccl else 0,
                 plan_only=order.plan_only,
             )
@@ -122,6 +123,7 @@ def from_wire(begin: wire.Begin) -> Order:
             take.gpu,
             take.plan_only,
             nccl=timedelta(seconds=take.nccl_seconds) or None,
+            shelf=take.shelf,
         )
     if begin.WhichOneof("kind") == "move":
         move = begin.move

@@ -1,0 +1,1 @@
+"""Agents' caches of repository objects, and the backends that use them (docs/internals/cache.md)."""

@@ -1,0 +1,141 @@
+"""Reading from the cache of another node.
+
+A client names a job and proves that it has that job's key, which only the coordinator hands out. Requests are
+sealed. Objects follow as the repository stores them, by sendfile(2): their readers verify them by hash.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import secrets
+import socket
+import struct
+import threading
+import time
+from contextlib import suppress
+from datetime import timedelta
+
+import numpy as np
+
+from cw_snapshot.coordinator.cache.shelves import Cache
+from cw_snapshot.coordinator.protocol.sealed import SealedConnection
+from cw_snapshot.errors import CwError
+
+_HELLO = struct.Struct("10s64s")
+_VERSION = b"cw-cache 1"
+_RANGE = struct.Struct("<QQ")
+_READ, _HERE, _MISSING = range(3)
+_FRAME = 256
+_HANDSHAKE, _STALLED = timedelta(seconds=3), timedelta(seconds=10)
+_MOST_STRANGERS = 64
+"""Connections that have not shown a key yet."""
+
+
+class CacheServer:
+    """Serves a cache on a free port of `host`, until the process ends."""
+
+    def __init__(self, cache: Cache, host: str) -> None:
+        self._cache = cache
+        self._secret = secrets.token_bytes(32)
+        self._strangers = threading.Semaphore(_MOST_STRANGERS)
+        family, *_, address = socket.getaddrinfo(host or None, 0, flags=socket.AI_PASSIVE)[0]
+        self._listener = socket.create_server(
+            address, family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=family == socket.AF_INET6
+        )
+        self.port: int = self._listener.getsockname()[1]
+        threading.Thread(target=self._accept, name="cache", daemon=True).start()
+
+    def key(self, job: str) -> bytes:
+        return hmac.digest(self._secret, job.encode(), "sha256")
+
+    def _accept(self) -> None:
+        while self._strangers.acquire():
+            try:
+                threading.Thread(target=self._serve, args=self._listener.accept()[:1], daemon=True).start()
+            except (OSError, RuntimeError):  # out of descriptors or threads
+                self._strangers.release()
+                time.sleep(1)
+
+    def _serve(self, link: socket.socket) -> None:
+        with link, suppress(OSError, ValueError, struct.error, CwError):
+            try:
+                link.settimeout(_HANDSHAKE.total_seconds())
+                version, padded = _HELLO.unpack(_receive(link, _HELLO.size))
+                if version != _VERSION:
+                    return
+                job = padded.rstrip(b"\0").decode()
+                sealed = SealedConnection(link, self.key(job), _FRAME, _HANDSHAKE)
+            finally:
+                self._strangers.release()
+            while True:
+                self._answer(link, sealed, job)
+
+    def _answer(self, link: socket.socket, sealed: SealedConnection, job: str) -> None:
+        request = bytes(sealed.receive()[1])
+        offset, length = _RANGE.unpack_from(request)
+        with suppress(FileNotFoundError), self._cache.open(job, request[_RANGE.size :].decode()) as file:
+            if offset + length <= os.fstat(file.fileno()).st_size:
+                sealed.send(_HERE, b"")
+                if length and link.sendfile(file, offset, length) != length:
+                    raise ConnectionError("the object has shrunk")
+                return
+        sealed.send(_MISSING, b"")
+
+
+def _receive(link: socket.socket, length: int) -> memoryview:
+    data, at = np.empty(length, np.uint8).data, 0
+    while at < length:
+        if not (got := link.recv_into(data[at:], 0, socket.MSG_WAITALL)):
+            raise ConnectionError("the other end has closed it")
+        at += got
+    return data
+
+
+class Peer:
+    """One job's objects in another node's cache. Thread-safe.
+
+    :param key: in hex.
+    """
+
+    def __init__(self, job: str, host: str, port: int, key: str) -> None:
+        self._job, self._address, self._key = job, (host, port), bytes.fromhex(key)
+        self._idle: list[tuple[socket.socket, SealedConnection]] = []
+        self.failed = False
+        """The last request got no answer."""
+
+    def read(self, name: str, offset: int, length: int) -> memoryview:
+        """:raises OSError: the node does not answer, or lacks these bytes."""
+        link = None
+        try:
+            link, sealed = self._connection()
+            sealed.send(_READ, _RANGE.pack(offset, length) + name.encode())
+            data = _receive(link, length) if sealed.receive()[0] == _HERE else None
+        except OSError as error:
+            self.failed = True
+            if link:
+                link.close()
+            raise ConnectionError("no answer from {} port {}: {}".format(*self._address, error)) from error
+        self.failed = False
+        self._idle.append((link, sealed))
+        if data is None:
+            raise FileNotFoundError(f"{name} is not in the cache")
+        return data
+
+    def _connection(self) -> tuple[socket.socket, SealedConnection]:
+        with suppress(IndexError):
+            return self._idle.pop()
+        link = socket.create_connection(self._address, _HANDSHAKE.total_seconds())
+        try:
+            link.sendall(_HELLO.pack(_VERSION, self._job.encode()))
+            sealed = SealedConnection(link, self._key, _FRAME, _HANDSHAKE, dialled=True)
+        except OSError:
+            link.close()
+            raise
+        # Python's timeouts make a socket non-blocking, and MSG_WAITALL would then return small pieces.
+        link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", _STALLED.seconds, 0))
+        return link, sealed
+
+    def close(self) -> None:
+        while self._idle:
+            self._idle.pop()[0].close()

@@ -1,0 +1,70 @@
+"""The pin: all that a recovery needs to know of a cached snapshot when the store is away."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from cw_snapshot.storage import layout
+from cw_snapshot.storage.backend import Backend
+from cw_snapshot.storage.commit import Commit, SnapshotRef, decode_commit
+from cw_snapshot.storage.sealing import Sealer
+
+SCHEMA = "cw-snapshot/cache-pin/1"
+
+
+@dataclass(frozen=True, slots=True)
+class Pin:
+    job: str
+    snapshot: str
+    repository: str
+    """Its address, without options."""
+    objects: dict[str, int]
+    """Bytes of each pack, index and manifest, on whichever node."""
+    small: dict[str, str] = field(repr=False)
+    """Config, keys and the draft of the commit by name, as the store has them, in base64."""
+
+    @property
+    def ref(self) -> SnapshotRef:
+        return SnapshotRef(self.job, self.snapshot)
+
+    def draft(self, sealer: Sealer) -> Commit:
+        """:raises IntegrityError: it is damaged, or of another repository."""
+        return decode_commit(b64decode(self.small[self.ref.name]), self.ref, sealer)
+
+    def to_json(self) -> dict[str, Any]:
+        body = asdict(self)
+        return {"schema": SCHEMA, "pin": body, "checksum": _checksum(body)}
+
+    @classmethod
+    def from_json(cls, document: Any) -> Pin | None:
+        """None if it is damaged, or of another version."""
+        try:
+            intact = (document["schema"], document["checksum"]) == (SCHEMA, _checksum(document["pin"]))
+            return cls(**document["pin"]) if intact else None
+        except (KeyError, TypeError):
+            return None
+
+
+def _checksum(body: Any) -> str:
+    return layout.content_digest(json.dumps(body, sort_keys=True).encode())
+
+
+def config_and_keys(store: Backend) -> dict[str, str]:
+    """The objects that open a repository, for :attr:`Pin.small`."""
+    names = [layout.CONFIG, *(found.name for found in store.list(layout.KEYS))]
+    return {name: b64encode(store.get_range(name)).decode() for name in names}
+
+
+def keepers(nodes: Sequence[str], having: Collection[str], needs: Mapping[str, int]) -> list[str]:
+    """The two nodes that keep an object: those that have it, then those that need most of it, then the next
+    in the ring, which spreads the copies evenly."""
+
+    def merit(node: str) -> tuple[bool, int]:
+        return node in having, needs.get(node, 0)
+
+    at = nodes.index(max(nodes, key=merit))
+    return [nodes[at], max([*nodes[at + 1 :], *nodes[:at]], key=merit)]

@@ -1,0 +1,19 @@
+"""The repository of a recovery, which can tell nodes where a snapshot is cached."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cw_snapshot.coordinator.cache.reading import NearestFirst, Whereabouts
+from cw_snapshot.storage.repository import Repository
+
+
+class CachedRepository(Repository):
+    """:param whole: by snapshot, for those that can be read without the store's index."""
+
+    def __init__(self, backend: NearestFirst, opened: Repository, whole: Mapping[str, Whereabouts]) -> None:
+        super().__init__(backend, opened.config, opened.opened_by)
+        self._whole, self._others = whole, backend.where
+
+    def whereabouts(self, snapshot: str) -> Whereabouts:
+        return self._whole.get(snapshot, self._others)

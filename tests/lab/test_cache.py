@@ -1,0 +1,171 @@
+"""Takes into the agents' caches, and restores from them."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from cw_snapshot.coordinator.lead.cluster import Cluster as Agents
+from cw_snapshot.coordinator.lead.recoverable import sources
+from cw_snapshot.coordinator.settings import load_settings
+from tests.engine import Engine
+from tests.lab.caches import cache_of, cached_cluster, slow_store, store_away, take_until_recoverable
+from tests.lab.cluster import Cluster, by_step
+from tests.lab.conftest import MakeLab
+
+pytestmark = [pytest.mark.root, pytest.mark.lab]
+
+ONE_EACH = ("--nproc-per-node", "1")
+_RESTORE = """
+import json, os, sys
+from cw_snapshot.coordinator.lead import agent_site, recoverable, requests, restore, site
+from cw_snapshot.coordinator.records.cluster_records import JobRecords
+from cw_snapshot.coordinator.settings import load_settings
+from cw_snapshot.snapshot.files.rules import FilePolicy
+settings, nodes = load_settings(os.environ, {}), sys.argv[1:]
+agents = agent_site.AgentSite(JobRecords(settings.state_dir), settings, nodes)
+with recoverable.sources(settings, agents.cluster, "train", nodes) as found:
+    request = requests.RestoreRequest(found.snapshots[0].commit.ref, files=FilePolicy.REWIND)
+    report = restore.restore(request, agents, found.repository, site.Quiet())
+print(json.dumps({**report.to_json(), "notes": found.notes}))
+"""
+
+
+def roll_back(cluster: Cluster, *nodes: str) -> Any:
+    """Restore the newest snapshot that these nodes and the store have. The steps must repeat exactly."""
+    cluster.kill()
+    before = by_step(cluster.out)
+    command = [sys.executable, "-I", "-c", _RESTORE, *nodes]
+    report = json.loads(subprocess.check_output(command, env=cluster.engine.environment, timeout=200))
+    cluster.wait_steps(3)
+    for rank, steps in by_step(cluster.out).items():
+        assert all(before[rank].get(step, value) == value for step, value in steps.items())
+    return report
+
+
+def read_from(report: Any) -> dict[str, set[str]]:
+    return {
+        node: {source for source, size in facts["source_bytes"].items() if size}
+        for node, facts in report["node_facts"].items()
+    }
+
+
+def offered(cluster: Cluster, *alive: str) -> tuple[list[tuple[str, str]], str]:
+    settings, agents = load_settings(cluster.engine.environment, {}), Agents.load(cluster.lab.cluster_file)
+    with sources(settings, agents, "train", alive, timedelta(minutes=1)) as found:
+        return [(one.commit.snapshot, one.level) for one in found.snapshots], "\n".join(found.notes)
+
+
+def test_an_encrypted_snapshot_comes_from_the_next_source_that_has_it(
+    engine: Engine, make_lab: MakeLab
+) -> None:
+    engine.encrypt()
+    cluster = cached_cluster(engine, make_lab)
+    cluster.train("n1,n2", run=ONE_EACH)
+    first = cluster.take()["snapshot"]
+    for node in ("n1", "n2"):  # so the next take relies on chunks that only the store has
+        shutil.rmtree(cache_of(cluster, node))
+    assert offered(cluster, "n1", "n2") == ([(first, "durable")], "")
+    taken = cluster.take()
+    assert taken["recoverable_seconds"] and taken["pages"]["known_bytes"], taken["notes"]
+    for path in cache_of(cluster, "n1").rglob("*"):
+        assert not path.stat().st_mode & 0o077
+        assert path.is_dir() or b"exchange.py" not in path.read_bytes()
+
+    with store_away(engine):
+        report = roll_back(cluster, "n1", "n3")
+    assert report["snapshot"] == taken["snapshot"] and "store could not be asked" in report["notes"][0]
+    assert read_from(report) == {"n1": {"cache"}, "n3": {"peers"}}
+
+    for path in cache_of(cluster, "n1").glob("*/*/*_*"):
+        path.write_bytes(bytes(path.stat().st_size))
+    assert read_from(roll_back(cluster, "n1", "n2")) == {"n1": {"cache", "peers"}, "n2": {"cache"}}
+
+    (engine.repository / "snapshots" / "train" / taken["snapshot"]).unlink()  # as retention does
+    assert offered(cluster, "n1", "n2") == ([(first, "durable")], "")
+    engine.ok("stop", "train")
+    assert not list(cache_of(cluster, "n2").iterdir())
+
+
+def test_a_snapshot_is_recoverable_while_the_store_hangs(engine: Engine, make_lab: MakeLab) -> None:
+    cluster = cached_cluster(engine, make_lab)
+    with slow_store(cluster) as store:
+        cluster.train("n1,n2", run=ONE_EACH)
+        store.hold()
+        taking, draft = take_until_recoverable(cluster)
+        listed = engine.ok("list", "train", "--json").json
+        assert (listed["snapshots"], [one["snapshot"] for one in listed["recoverable"]]) == ([], [draft])
+        store.release(refusing=True)
+        assert taking.wait() == 5
+        assert f"{draft} became recoverable" in engine.ok("status").out
+        assert offered(cluster, "n2") == ([(draft, "recoverable")], "")
+
+        store.hold(b"")
+        assert roll_back(cluster, "n3", "n2")["snapshot"] == draft
+        store.release()
+        taking, second = take_until_recoverable(cluster)
+        assert taking.wait() == 0
+        engine.ok("verify", second)
+        assert offered(cluster, "n2", "n3") == ([(second, "durable")], "")
+        assert offered(cluster, "n1")[0] == [(second, "durable"), (draft, "recoverable")]
+        engine.ok("rm", draft, second)
+        assert offered(cluster, "n1", "n2", "n3") == ([], "")
+
+
+def test_a_lone_node_has_a_partner_and_a_full_cache_fails_no_take(engine: Engine, make_lab: MakeLab) -> None:
+    cluster = cached_cluster(engine, make_lab, nodes=2)
+    cluster.train("n1", run=ONE_EACH, world=1)
+    first = cluster.take()["snapshot"]
+    with store_away(engine):
+        assert offered(cluster, "n2")[0] == [(first, "durable")]
+    for node in ("n2", "n1"):
+        other = cache_of(cluster, node) / "other" / "take"
+        other.mkdir(parents=True)
+        (other / "pin.json").touch()
+        with (other / "ballast").open("wb") as file:
+            file.truncate(1 << 30)
+        taken = cluster.take()
+        assert taken["recoverable_seconds"] is None and f"{node}: The cache is full" in taken["notes"][0]
+    report = roll_back(cluster, "n1")
+    assert report["snapshot"] == taken["snapshot"] and read_from(report) == {"n1": {"store"}}
+
+
+@pytest.mark.slow
+def test_a_draft_outlives_its_command_and_one_node_of_three(engine: Engine, make_lab: MakeLab) -> None:
+    cluster = cached_cluster(engine, make_lab)
+    with slow_store(cluster) as store:
+        cluster.train("n1,n2,n3", run=ONE_EACH, world=3)
+        durable = cluster.take()["snapshot"]
+        store.hold()
+        taking, draft = take_until_recoverable(cluster)
+        assert engine.run("rm", draft).code == 3
+        taking.kill()
+        taking.wait()
+        for alive in (("n1", "n2"), ("n1", "n3"), ("n2", "n3")):
+            assert offered(cluster, *alive) == ([(draft, "recoverable"), (durable, "durable")], "")
+        alone = [offered(cluster, node) for node in ("n1", "n2", "n3")]
+        assert any(found == [(durable, "durable")] and draft in notes for found, notes in alone)
+        cluster.lab.isolate("n3")
+        store.release(refusing=True)
+        engine.ok("rm", draft)
+        cluster.lab.rejoin("n3")
+        assert offered(cluster, "n1", "n2", "n3")[0] == [(durable, "durable")]
+
+
+@pytest.mark.slow
+def test_a_node_without_a_cache_is_named_and_reads_from_peers(engine: Engine, make_lab: MakeLab) -> None:
+    cluster = cached_cluster(engine, make_lab)
+    cluster.lab.kill("n3")
+    cluster.lab.revive("n3")
+    cluster.train("n1,n2", run=ONE_EACH)
+    cluster.take()
+    assert read_from(roll_back(cluster, "n1", "n3"))["n3"] == {"peers"}
+    assert "n3 has no cache" in cluster.take()["notes"][0]
+    cluster.take("--stop")
+    assert not list(cache_of(cluster, "n1").iterdir())
