@@ -6,12 +6,17 @@
 All that DistributedDataParallel and FSDP2 (fully_shard) need for training, in rings over all NICs; one step
 of a ring waits for the one before. An example, and what the plugin is tested with where there is no GPU:
 functional collectives and DTensor.full_tensor() need a backend in C++.
+
+Like NCCL, it reports its collectives to the profiler plugin whose path is in NCCL_PROFILER_PLUGIN.
 """
 
 from __future__ import annotations
 
+import os
+import secrets
 import sys
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from functools import cache
 from pathlib import Path
@@ -26,6 +31,7 @@ from cw_snapshot.snapshot.native import net_plugin
 sys.path.append(str(Path(__file__).parent))
 
 from cwsnap_net import Plugin, until
+from cwsnap_profiler import Profiler
 
 _REDUCE = {
     dist.ReduceOp.SUM: torch.Tensor.add_,
@@ -55,8 +61,12 @@ class RingGroup(dist.ProcessGroup):
         self._rank, self._size = rank, size
         self._limit = timeout.total_seconds()
         self._name = self._description = ""
+        self._profiler: Profiler | None = None
         if size == 1:
             return
+        if Path(path := os.environ.get("NCCL_PROFILER_PLUGIN", "")).is_file():
+            identity = store.compare_set("cwsnap-id", "", str(secrets.randbits(64)))  # the first one wins
+            self._profiler = Profiler(path, int(identity), size, rank)
         plugin = _plugin()
         handle, listener = plugin.listen(rank % plugin.devices())
         store.set(f"cwsnap-{rank}", handle.hex())
@@ -65,6 +75,14 @@ class RingGroup(dist.ProcessGroup):
         self._next = until(attempt, self._limit)
         self._previous = until(lambda: plugin.accept(listener), self._limit)
         plugin.close_listen(listener)
+
+    def _collective(self, function: str) -> AbstractContextManager[None]:
+        return self._profiler.collective(function) if self._profiler else nullcontext()
+
+    def shutdown(self) -> None:
+        if self._profiler:
+            self._profiler.finalize()
+            self._profiler = None
 
     def _pass(self, out: torch.Tensor | None, into: torch.Tensor | None) -> None:
         """One step of the ring; tensors are contiguous."""
@@ -98,8 +116,9 @@ class RingGroup(dist.ProcessGroup):
         for tensor in tensors:
             flat = tensor.contiguous().view(-1)
             pieces = flat.tensor_split(self._size)
-            self._reduce_pieces(pieces, op)
-            self._gather_pieces(pieces)
+            with self._collective("AllReduce"):
+                self._reduce_pieces(pieces, op)
+                self._gather_pieces(pieces)
             if flat.data_ptr() != tensor.data_ptr():
                 tensor.copy_(flat.view_as(tensor))
         return _done(tensors)
@@ -108,10 +127,11 @@ class RingGroup(dist.ProcessGroup):
         for tensor in tensors:
             flat = tensor.contiguous()
             behind = (self._rank - options.rootRank) % self._size
-            if behind:
-                self._pass(None, flat)
-            if behind < self._size - 1:
-                self._pass(flat, None)
+            with self._collective("Broadcast"):
+                if behind:
+                    self._pass(None, flat)
+                if behind < self._size - 1:
+                    self._pass(flat, None)
             if flat.data_ptr() != tensor.data_ptr():
                 tensor.copy_(flat)
         return _done(tensors)
@@ -120,7 +140,8 @@ class RingGroup(dist.ProcessGroup):
         for pieces, mine in zip(outputs, inputs, strict=True):
             gathered = [torch.empty_like(piece, memory_format=torch.contiguous_format) for piece in pieces]
             gathered[self._rank].copy_(mine)
-            self._gather_pieces(gathered)
+            with self._collective("AllGather"):
+                self._gather_pieces(gathered)
             for piece, found in zip(pieces, gathered, strict=True):
                 piece.copy_(found)
         return _done(outputs)
@@ -128,13 +149,15 @@ class RingGroup(dist.ProcessGroup):
     def _allgather_base(self, output: torch.Tensor, mine: torch.Tensor, _: Any = None) -> Any:
         pieces = output.view(-1).chunk(self._size)
         pieces[self._rank].copy_(mine.reshape(-1))
-        self._gather_pieces(pieces)
+        with self._collective("AllGather"):
+            self._gather_pieces(pieces)
         return _done(output)
 
     def _reduce_scatter_base(self, output: torch.Tensor, whole: torch.Tensor, options: Any = None) -> Any:
         op = options.reduceOp if options is not None else dist.ReduceOp.SUM
         pieces = whole.reshape(-1).clone().chunk(self._size)
-        self._reduce_pieces(pieces, op)
+        with self._collective("ReduceScatter"):
+            self._reduce_pieces(pieces, op)
         output.copy_(pieces[self._rank].view_as(output))
         return _done(output)
 

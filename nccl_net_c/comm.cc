@@ -225,4 +225,13 @@ std::string Comm::describe() const {
   return text + "]}";
 }
 
+void Comm::describe_waits(int64_t since, std::string& lanes) const {
+  for (const Way& way : ways_) {
+    if (!way.lane || way.lane->nic < 0) continue;
+    lanes += std::string(lanes.empty() ? "" : ",") + "{\"id\":\"" + std::to_string(id) + "/" +
+             std::to_string(way.lane->number) + "\",\"role\":\"" + role() + "\",\"nic\":\"" +
+             host.nics[way.lane->nic].name + "\"," + way.waits.describe(since) + "}";
+  }
+}
+
 }  // namespace cwsnap

@@ -8,6 +8,7 @@
 
 #include "request.h"
 #include "tcp_lane.h"
+#include "waits.h"
 
 namespace cwsnap {
 
@@ -49,6 +50,8 @@ class Comm : public LaneUser {
   virtual bool quiet() const = 0;  // nothing of ours is in flight
   virtual const char* role() const = 0;
   std::string describe() const;  // JSON
+  // Append each lane to a JSON list. `since`: microseconds, as `now_us`.
+  void describe_waits(int64_t since, std::string& lanes) const;
 
   void lost(Lane& lane, Loss loss) override;
 
@@ -65,6 +68,7 @@ class Comm : public LaneUser {
     uint64_t failures = 0;      // connections that were lost
     std::string last_event = "not yet connected";
     int64_t last_event_at = 0;
+    Waits waits;  // only a sender has any
   };
 
   static constexpr int64_t kProven = 5000;  // ms after which an open lane counts as healthy

@@ -1,6 +1,5 @@
 #include "control.h"
 
-#include <arpa/inet.h>
 #include <sys/epoll.h>
 #include <sys/socket.h>
 #include <sys/un.h>
@@ -9,10 +8,8 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstring>
-#include <sstream>
 #include <stdexcept>
 
-#include "host.h"
 #include "proof.h"
 
 namespace cwsnap {
@@ -20,26 +17,13 @@ namespace {
 
 constexpr size_t kLongestLine = 65536;
 constexpr int64_t kClientPatience = 10'000;  // for its line
-constexpr int64_t kUsualDrain = 1000;
-
-Address parse_address(const std::string& text) {
-  sockaddr_in v4{};
-  sockaddr_in6 v6{};
-  v4.sin_family = AF_INET;
-  v6.sin6_family = AF_INET6;
-  if (inet_pton(AF_INET, text.c_str(), &v4.sin_addr) == 1)
-    return address_of(reinterpret_cast<sockaddr*>(&v4));
-  if (inet_pton(AF_INET6, text.c_str(), &v6.sin6_addr) == 1)
-    return address_of(reinterpret_cast<sockaddr*>(&v6));
-  throw std::runtime_error(text + " is no address");
-}
 
 }  // namespace
 
 class Control::Client : public Watcher {
  public:
   Client(Control& control, int fd) : control_(control), fd_(fd) {
-    control.host_.loop.watch(fd, EPOLLIN, this);
+    control.loop_.watch(fd, EPOLLIN, this);
   }
   ~Client() override { close(); }
 
@@ -50,7 +34,7 @@ class Control::Client : public Watcher {
     line_.append(buffer, size);
     if (line_.find('\n') == std::string::npos) return;
     line_.resize(line_.find('\n'));
-    const std::string text = control_.answer(line_);
+    const std::string text = control_.answer_(line_);
     if (text.empty())
       waits = true;
     else
@@ -71,12 +55,12 @@ class Control::Client : public Watcher {
   }
 
   void close() {
-    if (fd_ >= 0) control_.host_.loop.close(fd_);
+    if (fd_ >= 0) control_.loop_.close(fd_);
     fd_ = -1;
   }
 
   bool ended() const { return fd_ < 0; }
-  bool waits = false;  // for all connections to be closed
+  bool waits = false;  // for a deferred reply
   const int64_t since = now_ms();
 
  private:
@@ -85,13 +69,15 @@ class Control::Client : public Watcher {
   std::string line_;
 };
 
-Control::Control(Host& host)
-    : host_(host), fd_(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0)) {
+Control::Control(Loop& loop, const std::string& kind, Answer answer)
+    : loop_(loop),
+      answer_(std::move(answer)),
+      fd_(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0)) {
   uint64_t number;
   fill_random(&number, sizeof number);
   sockaddr_un address{};
   address.sun_family = AF_UNIX;
-  const std::string name = "cwsnap-net-" + std::to_string(number);
+  const std::string name = "cwsnap-" + kind + "-" + std::to_string(number);
   std::copy(name.begin(), name.end(), address.sun_path + 1);
   const auto size = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + name.size());
   if (fd_ < 0 || bind(fd_, reinterpret_cast<sockaddr*>(&address), size) || listen(fd_, 16)) {
@@ -99,19 +85,19 @@ Control::Control(Host& host)
     if (fd_ >= 0) ::close(fd_);
     throw std::runtime_error("no control socket: " + why);
   }
-  host.loop.watch(fd_, EPOLLIN, this);
+  loop.watch(fd_, EPOLLIN, this);
 }
 
 Control::~Control() = default;
 
 void Control::close() {
   clients_.clear();
-  host_.loop.close(fd_);
+  loop_.close(fd_);
   fd_ = -1;
 }
 
 void Control::ready(uint32_t) {
-  for (int fd; (fd = host_.loop.accept(fd_, 0, this)) >= 0;) {
+  for (int fd; (fd = loop_.accept(fd_, 0, this)) >= 0;) {
     ucred peer{};
     socklen_t size = sizeof peer;
     if (getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &peer, &size) || (peer.uid != 0 && peer.uid != geteuid())) {
@@ -125,8 +111,6 @@ void Control::ready(uint32_t) {
 void Control::tick(int64_t now) {
   for (auto& client : clients_) {
     if (client->ended()) continue;
-    if (client->waits && host_.at_rest()) client->reply(host_.describe());
-    if (client->waits && host_.at_work()) client->reply("{\"error\":\"resumed before all was at rest\"}");
     if (!client->waits && now - client->since > kClientPatience) client->close();
   }
   clients_.erase(
@@ -134,41 +118,9 @@ void Control::tick(int64_t now) {
       clients_.end());
 }
 
-std::string Control::answer(const std::string& line) {
-  std::istringstream words(line);
-  std::string command;
-  words >> command;
-  try {
-    if (command == "stats") return host_.describe();
-    if (command == "quiesce") {
-      int64_t patience = kUsualDrain;
-      if (!(words >> patience)) patience = kUsualDrain;
-      host_.quiesce(patience);
-      return "";
-    }
-    if (command == "resume") {
-      std::string interfaces;
-      words >> interfaces;
-      host_.resume(interfaces);
-      return host_.describe();
-    }
-    if (command == "remap") {
-      std::vector<Move> moves;
-      for (std::string from, to; words >> from >> to;) {
-        uint16_t port = 0;
-        if (const size_t at = to.find('/'); at != std::string::npos) {
-          port = static_cast<uint16_t>(std::stoul(to.substr(at + 1)));
-          to.resize(at);
-        }
-        moves.push_back({parse_address(from), parse_address(to), port});
-      }
-      host_.remap(moves);
-      return host_.describe();
-    }
-    return "{\"error\":\"unknown command\"}";
-  } catch (const std::exception& error) {
-    return "{\"error\":\"" + std::string(error.what()) + "\"}";
-  }
+void Control::reply_to_deferred(const std::function<std::string()>& reply) {
+  for (auto& client : clients_)
+    if (client->waits && !client->ended()) client->reply(reply());
 }
 
 }  // namespace cwsnap

@@ -9,23 +9,24 @@
 
 namespace cwsnap {
 
-struct Host;
-
 class Control : public Watcher {
  public:
-  explicit Control(Host& host);
+  // The reply to a line. Empty if it is deferred.
+  using Answer = std::function<std::string(const std::string& line)>;
+
+  // Listens on cwsnap-KIND-NUMBER. Throws std::runtime_error.
+  Control(Loop& loop, const std::string& kind, Answer answer);
   ~Control() override;
   void close();
   void tick(int64_t now);
+  void reply_to_deferred(const std::function<std::string()>& reply);
   void ready(uint32_t events) override;
 
  private:
   class Client;
 
-  // The reply. Empty if it is deferred until the connections are closed.
-  std::string answer(const std::string& line);
-
-  Host& host_;
+  Loop& loop_;
+  const Answer answer_;
   int fd_ = -1;
   std::vector<std::unique_ptr<Client>> clients_;
 };

@@ -35,7 +35,7 @@ Host::Host() : settings(Settings::read()), nics(find_nics(settings)), shown(nics
       news_ = std::make_unique<NicNews>(loop, [this](unsigned index, const Address* address, bool usable) {
         nic_changed(index, address, usable);
       });
-      control_ = std::make_unique<Control>(*this);
+      control_ = std::make_unique<Control>(loop, "net", [this](const auto& line) { return answer(line); });
     } catch (const std::runtime_error& error) {
       failure = error.what();
       if (news_) news_->close();
@@ -126,7 +126,10 @@ bool Host::tick(int64_t missed) {
       flow_ = Flow::Resting;
     }
   }
-  if (control_) control_->tick(now);
+  if (!control_) return busy;
+  if (at_rest()) control_->reply_to_deferred([this] { return describe(); });
+  if (at_work()) control_->reply_to_deferred([] { return "{\"error\":\"resumed before all was at rest\"}"; });
+  control_->tick(now);
   return busy;
 }
 

@@ -51,6 +51,8 @@ struct Host {
  private:
   enum class Flow { On, Draining, Resting };
 
+  // The reply to a command. Empty if it is deferred until the connections are closed.
+  std::string answer(const std::string& line);
   bool tick(int64_t missed);
   void nic_changed(unsigned index, const Address* address, bool usable);
 

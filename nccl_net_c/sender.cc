@@ -156,7 +156,11 @@ void Sender::acknowledged(const Frame& frame) {
     const auto flight = std::find_if(traffic.flights.begin(), traffic.flights.end(),
                                      [&](const Flight& one) { return one.piece == piece; });
     if (flight != traffic.flights.end()) {
-      if (flight->bytes) adapt(traffic, flight->bytes, now_us() - flight->since);
+      if (flight->bytes) {
+        const int64_t now = now_us();
+        adapt(traffic, flight->bytes, now - flight->since);
+        ways_[frame.lane].waits.add(flight->since, now, flight->bytes);
+      }
       traffic.under_way -= flight->bytes;
       traffic.flights.erase(flight);
     }

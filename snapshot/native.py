@@ -58,6 +58,11 @@ def net_plugin() -> Path:
     return native_dir() / "libnccl-net-cwsnap.so"
 
 
+def profiler_plugin() -> Path:
+    """The NCCL profiler plugin that measures how long each rank waits."""
+    return native_dir() / "libnccl-profiler-cwsnap.so"
+
+
 def nccl_library() -> Path:
     """The library that is preloaded into GPU jobs. libcwnccl-named.so and libcwverbs.so are beside it."""
     return native_dir().absolute() / "libcwnccl.so"

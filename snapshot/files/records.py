@@ -16,7 +16,14 @@ VOLATILE = ("/tmp", "/run", "/dev/shm")
 """The contents of these folders are gone after a reboot, and missing on every other node."""
 KERNEL_S_OWN = ("/proc/", "/sys/")
 """The kernel generates these files when they are read; criu restores them itself."""
-_OUR_PARTS = ("cw-ranks", "libcwnccl.so", "libcwnccl-named.so", "libcwverbs.so", "libnccl-net-cwsnap.so")
+_OUR_PARTS = (
+    "cw-ranks",
+    "libcwnccl.so",
+    "libcwnccl-named.so",
+    "libcwverbs.so",
+    "libnccl-net-cwsnap.so",
+    "libnccl-profiler-cwsnap.so",
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,71 @@
+// What the net plugin answers on its control socket.
+#include <arpa/inet.h>
+
+#include <sstream>
+#include <stdexcept>
+
+#include "host.h"
+
+namespace cwsnap {
+namespace {
+
+constexpr int64_t kUsualDrain = 1000;
+
+Address parse_address(const std::string& text) {
+  sockaddr_in v4{};
+  sockaddr_in6 v6{};
+  v4.sin_family = AF_INET;
+  v6.sin6_family = AF_INET6;
+  if (inet_pton(AF_INET, text.c_str(), &v4.sin_addr) == 1)
+    return address_of(reinterpret_cast<sockaddr*>(&v4));
+  if (inet_pton(AF_INET6, text.c_str(), &v6.sin6_addr) == 1)
+    return address_of(reinterpret_cast<sockaddr*>(&v6));
+  throw std::runtime_error(text + " is no address");
+}
+
+}  // namespace
+
+std::string Host::answer(const std::string& line) {
+  std::istringstream words(line);
+  std::string command;
+  words >> command;
+  try {
+    if (command == "stats") return describe();
+    if (uint32_t ms = 0; command == "waits" && words >> ms) {
+      const int64_t since = now_us() - int64_t{ms} * 1000;
+      std::string lanes;
+      for (const Comm* comm : comms_) comm->describe_waits(since, lanes);
+      return "{\"lanes\":[" + lanes + "]}";
+    }
+    if (command == "quiesce") {
+      int64_t patience = kUsualDrain;
+      if (!(words >> patience)) patience = kUsualDrain;
+      quiesce(patience);
+      return "";
+    }
+    if (command == "resume") {
+      std::string interfaces;
+      words >> interfaces;
+      resume(interfaces);
+      return describe();
+    }
+    if (command == "remap") {
+      std::vector<Move> moves;
+      for (std::string from, to; words >> from >> to;) {
+        uint16_t port = 0;
+        if (const size_t at = to.find('/'); at != std::string::npos) {
+          port = static_cast<uint16_t>(std::stoul(to.substr(at + 1)));
+          to.resize(at);
+        }
+        moves.push_back({parse_address(from), parse_address(to), port});
+      }
+      remap(moves);
+      return describe();
+    }
+    return "{\"error\":\"unknown command\"}";
+  } catch (const std::exception& error) {
+    return "{\"error\":\"" + std::string(error.what()) + "\"}";
+  }
+}
+
+}  // namespace cwsnap
