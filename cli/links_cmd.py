@@ -1,57 +1,125 @@
-"""`cw-snapshot links`: the links that a job uses."""
+"""`cw-snapshot links`: the links that a job uses, whom it waits for, and a test of links."""
 
 from __future__ import annotations
 
 import sys
 import time
 from collections.abc import Mapping
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
+from cw_snapshot.cli.links_report import print_test, verdict_lines
+from cw_snapshot.cli.nodes_option import NodeNames
 from cw_snapshot.cli.streams import nobody_reads
 from cw_snapshot.cli.tables import print_table, size_text
+from cw_snapshot.coordinator.lead.straggler_rules import Verdict, unknown
 from cw_snapshot.coordinator.node import links
 from cw_snapshot.coordinator.node.links import NicUse
+from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import CwError, ExitCode, UsageError
-from cw_snapshot.snapshot.native import net_plugin
+from cw_snapshot.snapshot.native import net_plugin, profiler_plugin
 
 _PERIOD = 1.0
 _HEADS = ("NODE", "RANK", "PID", "NIC", "LANES UP", "SENT", "RECEIVED", "RATE", "RTT", "LOST", "LAST EVENT")
+_NICS = "^docker,virbr"
+_MODES = {"--test": ("nodes", "nics", "within", "factor"), "JOB": ("watch", "last")}
+"""The options that belong to only one use of the command."""
+_MEANINGS = {
+    ExitCode.REFUSED: "the test does not fit into --within, or the nodes share no network",
+    ExitCode.ABORTED: "an agent does not answer in time",
+    ExitCode.NOT_FOUND: "no such job or node",
+    ExitCode.WARNINGS: "--test found a slow link",
+    ExitCode.FAILURES: "--test found a dead link",
+}
 
 
-@command("links", ExitCode.NOT_FOUND)
+def _seconds(text: str) -> float:
+    return parse_duration(text, timedelta(days=1)).total_seconds()
+
+
+_duration = partial(click.option, type=_seconds, metavar="DURATION", default="60s")
+
+
+@command("links", *_MEANINGS, meanings=_MEANINGS)
 @settings_options()
 @click.option("--watch", "-w", is_flag=True, help="Refresh every second until interrupted.")
+@_duration("--last", help="How far to look back for a slow rank, node or link (60s).")
 @click.option("--plugin", is_flag=True, help="Only print where the plugin is, for NCCL_NET_PLUGIN.")
+@click.option("--profiler", is_flag=True, help="Only print where the profiler is, for NCCL_PROFILER_PLUGIN.")
+@click.option("--test", is_flag=True, help="Send between all pairs of NICs, and name the bad links.")
+@click.option("--nodes", type=NodeNames(), help="The nodes to test.")
+@click.option("--nics", metavar="NAMES", default=_NICS, help=f"The NICs to test, in NCCL's syntax ({_NICS}).")
+@_duration("--within", help="The most time that the test may take (60s).")
+@click.option("--factor", metavar="N", default=2.0, help="Name links N times slower than the others (2).")
 @click.argument("job", required=False)
-def links_command(context: Context, watch: bool, plugin: bool, job: str | None) -> None:
-    """Show the links that the ranks of JOB use, and which of them were lost.
+def links_command(
+    context: Context,
+    watch: bool,
+    last: float,
+    plugin: bool,
+    profiler: bool,
+    test: bool,
+    job: str | None,
+    **how: Any,
+) -> int:
+    """Show the links of JOB, and the rank, node or link that it waits for. Or test links before a job starts.
 
-    Covers processes that use our net plugin for NCCL (docs/links.md).
+    JOB must use our net plugin for NCCL (docs/links.md), our profiler plugin (docs/slow-ranks.md), or both.
+    --test needs only the agents, and saturates the links.
     """
-    if plugin:
-        path = str(net_plugin())
+    if sum((plugin or job is not None, profiler, test)) != 1:
+        raise UsageError(what="name a job, or give one of --test, --plugin and --profiler")
+    other = "JOB" if test else "--test"
+    for name in _MODES[other]:
+        if click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            raise UsageError(what=f"--{name} goes only with {other}")
+    if test:
+        return _test(context, **how)
+    if plugin or job is None:
+        path = str(net_plugin() if plugin else profiler_plugin())
         context.answer("links-plugin", {"path": path}, lambda: click.echo(path))
-        return
-    if job is None:
-        raise UsageError(what="name a job, or give --plugin")
+    else:
+        _show(context, job, watch, last)
+    return 0
+
+
+def _test(context: Context, nodes: list[str] | None, nics: str, within: float, factor: float) -> int:
+    from cw_snapshot.coordinator.lead.link_survey import survey
+
+    if nodes is None or len(nodes) < 2:
+        raise UsageError(what="--test needs at least two nodes: give --nodes A,B")
+    if not factor > 1:
+        raise UsageError(what="--factor must be more than 1")
+    report = survey(context.cluster(), nodes, nics, within, factor, note)
+    for message in report.notes:
+        note(message)
+    context.emit("links-test", report.to_json(), lambda: print_test(report))
+    return int(report.exit_code)
+
+
+def _show(context: Context, job: str, watch: bool, last: float) -> None:
     if watch and context.json:
         raise UsageError(what="--json is one document, and --watch has no end; give one of them")
     uses, silent = _ask(context, job)
     if not watch:
         _tell(silent, uses)
-        document = {"job": job, "links": [use.to_json() for use in uses], "silent": silent}
-        context.answer("links", document, lambda: _print(uses, {}))
+        verdict = _judge(context, job, last, silent)
+        found = [use.to_json() for use in uses]
+        document = {"job": job, "links": found, "silent": silent, "waits_for": verdict.to_json()}
+        context.answer("links", document, lambda: _print(uses, {}, verdict))
         return
     asked = time.monotonic()
     rates: Mapping[tuple[str, int, str], float] = {}
     while True:
+        verdict = _judge(context, job, last, silent)
         click.clear()
         _tell(silent, uses)
-        _print(uses, rates)
+        _print(uses, rates, verdict)
         sys.stdout.flush()
         if nobody_reads():
             return
@@ -89,6 +157,17 @@ def _ask(context: Context, job: str) -> tuple[list[NicUse], list[str]]:
     return sorted(uses, key=lambda use: (use.rank is None, use.rank or 0, use.node, use.pid)), silent
 
 
+def _judge(context: Context, job: str, seconds: float, silent: list[str]) -> Verdict:
+    from cw_snapshot.coordinator.lead.stragglers import look_back, verdict_of
+    from cw_snapshot.coordinator.node import waits
+
+    if silent:
+        return unknown("a part of the job does not answer")
+    if cluster_job := context.store().on_nodes(job):
+        return look_back(cluster_job, context.cluster(), seconds)
+    return verdict_of([("-", waits.of_processes(context.store().running(job).root_pid, seconds))])
+
+
 def _tell(silent: list[str], uses: list[NicUse]) -> None:
     for message in silent:
         note(message)
@@ -96,7 +175,7 @@ def _tell(silent: list[str], uses: list[NicUse]) -> None:
         note("no process of this job uses the net plugin")
 
 
-def _print(uses: list[NicUse], rates: Mapping[tuple[str, int, str], float]) -> None:
+def _print(uses: list[NicUse], rates: Mapping[tuple[str, int, str], float], verdict: Verdict) -> None:
     rows = []
     for use in uses:
         rate = rates.get((use.node, use.pid, use.nic))
@@ -117,3 +196,4 @@ def _print(uses: list[NicUse], rates: Mapping[tuple[str, int, str], float]) -> N
             )
         )
     print_table(_HEADS, rows)
+    click.echo("\n".join(["", *verdict_lines(verdict)]))

@@ -22,7 +22,7 @@ COMMANDS = {
     "resume-or-run": "resume a job where it was, or start it",
     "ps": "list jobs",
     "logs": "show a job's output",
-    "links": "show the links that a job uses",
+    "links": "show a job's links and slow ranks, or test links",
     "stop": "stop a job",
     "wait": "wait for a job, take or restore to end",
     "take": "take a snapshot of a running job",

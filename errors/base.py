@@ -30,9 +30,9 @@ class ExitCode(IntEnum):
     HARMED = 10
     """The job may be harmed. The report says how."""
     WARNINGS = 20
-    """`doctor` only."""
+    """`doctor` and `links --test` only."""
     FAILURES = 21
-    """`doctor` only."""
+    """`doctor` and `links --test` only."""
     AGAIN = 75
     """The job was saved and killed because its node is being reclaimed: start it again. EX_TEMPFAIL of
     sysexits.h, which schedulers know."""

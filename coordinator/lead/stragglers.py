@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Literal
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from functools import partial
 
-from cw_snapshot.coordinator.lead.cluster import Cluster
+from cw_snapshot.coordinator.lead.cluster import Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.lead.straggler_rules import End, Group, Lane, Mark, Rank, Verdict, judge, unknown
+from cw_snapshot.coordinator.protocol.links import Facts
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.errors import CwError
 
+__all__ = ["Verdict", "Watch", "look_back", "verdict_of"]
 
-@dataclass(frozen=True, slots=True)
-class Verdict:
-    kind: Literal["rank", "node", "link", "none", "unknown"]
-    node: str | None = None
-    """The node to leave. For a link, None unless the slow end is known."""
-    rank: int | None = None
-    link: str | None = None
-    evidence: list[str] = field(default_factory=list)
+_LONGEST_SECONDS = 600.0
 
 
 class Watch:
@@ -24,7 +23,57 @@ class Watch:
 
     def __init__(self, job: ClusterJob, cluster: Cluster) -> None:
         self._job, self._cluster = job, cluster
+        self._since = time.monotonic()
 
     def look(self) -> Verdict:
-        """Judge the time since the last verdict. Never raises for a silent node: that is `unknown`."""
-        return Verdict("unknown", evidence=["no rank reports its collectives"])
+        """Judge the time since the last verdict other than `unknown`, so that no evidence counts twice."""
+        now = time.monotonic()
+        verdict = look_back(self._job, self._cluster, min(now - self._since, _LONGEST_SECONDS))
+        if verdict.kind != "unknown":
+            self._since = now
+        return verdict
+
+
+def look_back(job: ClusterJob, cluster: Cluster, seconds: float) -> Verdict:
+    """Judge the last `seconds`. A node that can't be asked makes the verdict `unknown`."""
+    question = {"job": job.id, "seconds": seconds}
+    try:
+        with cluster.connect(job.nodes) as clients:
+            calls = {
+                (node, tree): partial(clients[node].ask, "waits", question | {"tree": tree})
+                for tree, node in enumerate(job.nodes)
+            }
+            answers = answers_of(ask_all(calls))
+    except CwError as error:
+        return unknown(error.message)
+    return verdict_of([(node, answer) for (node, _), answer in answers.items()])
+
+
+def verdict_of(trees: Sequence[tuple[str, Facts]]) -> Verdict:
+    """:param trees: each one's node, and its :func:`cw_snapshot.coordinator.node.waits.of_processes`."""
+    if silent := [f"{node}: {tree['silent']}" for node, tree in trees if "silent" in tree]:
+        return unknown(*silent)
+    processes = [(node, process) for node, tree in trees for process in tree["processes"]]
+    return judge(_groups(processes), list(_lanes(processes)))
+
+
+def _groups(processes: Sequence[tuple[str, Facts]]) -> list[Group]:
+    found: dict[tuple[str, int], dict[Rank, dict[int, Mark]]] = defaultdict(dict)
+    for node, process in processes:
+        comms, number = process.get("communicators", []), process["rank"]
+        if comms and number is None:
+            number = max(comms, key=lambda comm: comm["ranks"])["rank"]
+        for comm in comms:
+            found[comm["id"], comm["ranks"]][Rank(number, node, process["pid"])] = {
+                mark["before"]: Mark(mark["at_us"] / 1e6, mark["inside_us"] / 1e6) for mark in comm["marks"]
+            }
+    return [Group(size, marks) for (_, size), marks in found.items()]
+
+
+def _lanes(processes: Sequence[tuple[str, Facts]]) -> Iterator[Lane]:
+    ends = [(End(node, lane["nic"]), lane) for node, one in processes for lane in one.get("lanes", [])]
+    targets = {lane["id"]: end for end, lane in ends if lane["role"] == "receive"}
+    for end, lane in ends:
+        if lane["role"] == "send" and lane["id"] in targets:
+            busy = lane["waited_us"] / max(1, lane["span_us"])
+            yield Lane(end, targets[lane["id"]], lane["samples"], busy, lane["rate"], lane["chunk_us"] / 1e6)

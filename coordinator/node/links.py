@@ -30,7 +30,7 @@ def of_processes(root: int) -> list[dict[str, Any]]:
     found = []
     deadline, room = time.monotonic() + _TREE_SECONDS, _TREE_BYTES
     for member in tree.find(root).members:
-        about: dict[str, Any] = {"pid": member.pid, "rank": _rank(member.pid)}
+        about: dict[str, Any] = {"pid": member.pid, "rank": rank_of(member.pid)}
         if room < 0 or time.monotonic() > deadline:
             why = f"Processes from {member.pid} on were not asked: the others took too long or sent too much"
             found.append(about | _silent(why))
@@ -44,7 +44,7 @@ def of_processes(root: int) -> list[dict[str, Any]]:
 def _stats(pid: int) -> dict[str, Any] | None:
     try:
         answer = net_control.ask(pid, "stats")
-        return None if answer is None else dict(_shaped(answer, _STATS))
+        return None if answer is None else dict(shaped(answer, _STATS))
     except (net_control.PluginSilentError, net_control.PluginRefusedError) as error:
         return _silent(error.message)
     except ValueError:
@@ -55,15 +55,15 @@ def _silent(why: str) -> dict[str, Any]:
     return {"silent": why, "nics": [], "communicators": []}
 
 
-def _shaped(value: Any, shape: Any) -> Any:
+def shaped(value: Any, shape: Any) -> Any:
     """The parts of a value that a shape names.
 
     :raises ValueError: one is missing or of another type.
     """
     if isinstance(shape, dict) and isinstance(value, dict):
-        return {key: _shaped(value.get(key), inner) for key, inner in shape.items()}
+        return {key: shaped(value.get(key), inner) for key, inner in shape.items()}
     if isinstance(shape, list) and isinstance(value, list):
-        return [_shaped(item, shape[0]) for item in value]
+        return [shaped(item, shape[0]) for item in value]
     if shape is str and isinstance(value, str):
         return value[:_LONGEST_TEXT]
     if shape is int and isinstance(value, int) and -1 <= value < 1 << 64:
@@ -71,7 +71,8 @@ def _shaped(value: Any, shape: Any) -> Any:
     raise ValueError(shape)
 
 
-def _rank(pid: int) -> int | None:
+def rank_of(pid: int) -> int | None:
+    """The variable RANK that a process started with."""
     with suppress(OSError, ValueError):
         words = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
         return next((int(word[5:]) for word in words if word.startswith(b"RANK=")), None)

@@ -13,7 +13,12 @@ _TOPICS: dict[str, str] = {
     "lease": "lease_witness:answer",
     "health": "health:readings",
     "cache": "cache_topic:answer",
+    "link-close": "link_probe:close",
+    "link-listen": "link_probe:listen",
+    "link-measure": "link_probe:measure",
+    "nics": "link_probe:nics",
     "trees": "census:trees",
+    "waits": "waits:of_tree",
 }
 """MODULE:FUNCTION in this package. It takes the node's name, its settings and the question, runs in one of
 the agent's threads, and documents its fields."""

@@ -76,3 +76,34 @@ def test_a_closed_communicator_makes_no_negative_rate() -> None:
     key = ("n1", 7, "eth0")
     assert rates([use(100)], [use(300)], 2.0) == {key: 100.0}
     assert rates([use(100)], [use(10)], 2.0) == {key: 0.0}
+
+
+def test_where_the_profiler_is(run: Run) -> None:
+    path = Path(run("links", "--profiler").out.strip())
+    assert path.is_file()
+    assert "profiler" in path.name
+
+
+def test_without_the_profiler_the_verdict_is_unknown(run: Run, pair: Pair) -> None:
+    pair.carry(b"x" * 500_000)
+    verdict = run("links", "job", "--json").json["waits_for"]
+    assert (verdict["kind"], verdict["node"]) == ("unknown", None)
+    assert "NCCL_PROFILER_PLUGIN" in verdict["evidence"][0]
+
+
+@pytest.mark.parametrize(
+    ("words", "why"),
+    [
+        ("--test", "two nodes"),
+        ("--test --nodes a", "two nodes"),
+        ("--test job", "one of"),
+        ("--plugin --profiler", "one of"),
+        ("job --nodes a,b", "only with --test"),
+        ("--test --nodes a,b --watch", "only with JOB"),
+        ("--test --nodes a,b --factor nan", "more than 1"),
+        ("--test --nodes a,b --within soon", "--within"),
+    ],
+)
+def test_wrong_usage(run: Run, words: str, why: str) -> None:
+    done = run("links", *words.split())
+    assert (done.code, why in done.err) == (2, True), done.err

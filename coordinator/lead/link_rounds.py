@@ -1,0 +1,72 @@
+"""The plan of a link test: which NICs talk to each other, and when. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from ipaddress import ip_interface
+from itertools import chain, zip_longest
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Nic:
+    node: str
+    name: str
+    address: str
+    """With its prefix length."""
+    carrier: bool = True
+    speed: int = 0
+    """Mbit/s, as its driver says; 0 if unknown."""
+
+    @property
+    def ip(self) -> str:
+        return self.address.partition("/")[0]
+
+    def __str__(self) -> str:
+        return f"{self.node}:{self.name}"
+
+
+Path = tuple[Nic, Nic]
+"""Sender and receiver."""
+Networks = Mapping[str, Sequence[Nic]]
+
+
+def is_chosen(choice: str, name: str) -> bool:
+    """:param choice: in the syntax of NCCL_SOCKET_IFNAME: `eth,ib`, `^docker`, `=eth0,eth1`."""
+    rest = choice.removeprefix("^")
+    words = tuple(filter(None, rest.removeprefix("=").split(",")))
+    return (name in words if rest.startswith("=") else name.startswith(words)) != choice.startswith("^")
+
+
+def networks_of(nics: Sequence[Nic]) -> Networks:
+    """The subnets that join several nodes. An address that several NICs have is left out: as a rule, it is
+    that of a bridge inside each node."""
+    holders = Counter(nic.ip for nic in nics)
+    found = defaultdict(list)
+    for nic in sorted(nics):
+        if holders[nic.ip] == 1:
+            found[str(ip_interface(nic.address).network)].append(nic)
+    return {name: members for name, members in found.items() if len({nic.node for nic in members}) > 1}
+
+
+def most_rounds(networks: Networks) -> int:
+    largest = max(map(len, networks.values()))
+    return 2 * (largest - 1 + largest % 2)
+
+
+def rounds(networks: Networks) -> Iterator[list[Path]]:
+    """Every path between NICs of different nodes in a network, once. No NIC is twice in a round."""
+    for parts in zip_longest(*map(_tournament, networks.values()), fillvalue=()):
+        if paths := list(chain.from_iterable(parts)):
+            yield paths
+            yield [(receiver, sender) for sender, receiver in paths]
+
+
+def _tournament(nics: Sequence[Nic]) -> Iterator[Sequence[Path]]:
+    """The circle method: one seat stays, and the others rotate."""
+    seats: list[Nic | None] = [*nics, *[None] * (len(nics) % 2)]
+    for _ in range(len(seats) - 1):
+        facing = ((seats[i], seats[-1 - i]) for i in range(len(seats) // 2))
+        yield [(one, other) for one, other in facing if one and other and one.node != other.node]
+        seats.insert(1, seats.pop())
