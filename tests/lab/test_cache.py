@@ -22,6 +22,9 @@ from tests.lab.conftest import MakeLab
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 
 ONE_EACH = ("--nproc-per-node", "1")
+_MANY_PACKS = """import os, runpy, sys
+ballast, _ = os.urandom(150 << 20), sys.argv.pop(0)
+runpy.run_path(sys.argv[0], run_name="__main__")"""
 _RESTORE = """
 import json, os, sys
 from cw_snapshot.coordinator.lead import agent_site, recoverable, requests, restore, site
@@ -163,8 +166,10 @@ def test_a_node_without_a_cache_is_named_and_reads_from_peers(engine: Engine, ma
     cluster = cached_cluster(engine, make_lab)
     cluster.lab.kill("n3")
     cluster.lab.revive("n3")
-    cluster.train("n1,n2", run=ONE_EACH)
+    cluster.train("n1,n2", sys.executable, "-uc", _MANY_PACKS, run=ONE_EACH)
     cluster.take()
+    assert cluster.take()["recoverable_seconds"]
+    engine.ok("repo", "verify", "--read-data")
     assert read_from(roll_back(cluster, "n1", "n3"))["n3"] == {"peers"}
     assert "n3 has no cache" in cluster.take()["notes"][0]
     cluster.take("--stop")
