@@ -100,7 +100,7 @@ class Recovering:
             words = ["recover", job.id, "--json", "--wait", f"{job.lease + _PROOF:f}"]
             words += ["--to", ",".join(spares)] if spares else []
             words += ["--files", rules.files] if rules.files else []
-            before = case.chart
+            before, waited = case.chart, case.ticks - self._lively_at
             case.record(remedies.begin_recovery(before, case.ticks))
             case.tell_once("try", f"recovering, try {case.chart.tries} of {rules.tries}")
             ended = await case.work.command(words, case.rules)
@@ -118,16 +118,19 @@ class Recovering:
         if not recovered:
             case.failed_on |= dict.fromkeys(spares, case.ticks)
             return Hold(ended.error, ended.advice)
-        self._report(ended.document, evidence)
+        self._report(ended.document, evidence, waited)
         return None
 
-    def _report(self, report: Mapping[str, Any], evidence: Sequence[str]) -> None:
+    def _report(self, report: Mapping[str, Any], evidence: Sequence[str], waited: float) -> None:
         case, redone, steps = self._case, report["redone_seconds"], report["redone_steps"]
         outage = report["death_to_first_step_seconds"] or report["death_to_running_seconds"]
+        least = "at least " if report.get("death_timed_by") == "command" else ""
+        if least:  # we have known of it for longer
+            outage += waited
         case.record(replace(case.chart, redone_seconds=redone, outage_seconds=outage))
         parts = [f"{node} is dead ({proof})" for node, proof in report["proofs"].items()]
         parts += dict.fromkeys(f"{t['from']} -> {t['to']}" for t in report["trees"] if t["from"] != t["to"])
-        parts.append(f"down for {outage:.1f} s")
+        parts.append(f"down for {least}{outage:.1f} s")
         parts.append(f"{redone:.0f} s of work to redo{'' if steps is None else f' ({steps} steps)'}")
         case.lost = ()
         case.tell(f"recovered from the {report['level']} snapshot {report['snapshot']}: {'; '.join(parts)}")

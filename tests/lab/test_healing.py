@@ -13,11 +13,13 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import namespaces, network
-from tests.engine import eventually
-from tests.lab.cluster import Cluster
-from tests.lab.conftest import Losses
+from tests.coordinator.policy.test_symptoms import build_nvml
+from tests.engine import Engine, eventually
+from tests.lab.cluster import EXCHANGE, Cluster
+from tests.lab.conftest import Losses, MakeLab
 
-pytestmark = pytest.mark.lab
+pytestmark = [pytest.mark.lab, pytest.mark.root]
+ONE_RANK = ("--nproc-per-node", "1")
 
 POLICY = """\
 version: 1
@@ -68,7 +70,7 @@ class Runner:
 @pytest.fixture
 def runner(cluster: Cluster) -> Iterator[Runner]:
     made = Runner(cluster)
-    cluster.train("n1,n2", run=("--nproc-per-node", "1"))
+    cluster.train("n1,n2", run=ONE_RANK)
     yield made
     made.stop()
 
@@ -175,3 +177,35 @@ def test_a_drain_and_a_mark(cluster: Cluster, runner: Runner, undisturbed: Losse
     runner.says('straggler{job_id="train",kind="unknown"', runner.metrics)
     assert "recovering" not in runner.log.read_text()
     assert cluster.finish() == undisturbed
+
+
+@pytest.mark.slow
+def test_a_loss_while_the_policy_is_paused(cluster: Cluster, runner: Runner) -> None:
+    runner.start("on_node_loss: recover")
+    runner.says("watching n1, n2")
+    active = runner.file.read_text()
+    runner.file.write_text(f"{active}    paused: true\n")
+    runner.says('"watched": null', cluster.engine.state / "policy/healing/train.json")
+    cluster.lab.kill("n2")
+    runner.file.write_text(active)
+    runner.says("not recovered (not-watched)")
+
+
+@pytest.mark.slow
+def test_xids(engine: Engine, make_lab: MakeLab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CW_SNAPSHOT_LIBNVML", str(build_nvml(tmp_path)))
+    monkeypatch.setenv("FAKE_NVML", str(tmp_path))
+    cluster = Cluster(engine, make_lab(nodes=3, nics=1), EXCHANGE)
+    cluster.train("n1,n2", run=ONE_RANK)
+    runner = Runner(cluster)
+    try:
+        runner.start("migrate: {on: [gpu], every: 1s}")
+        runner.says("examining its nodes for gpu\n")
+        (tmp_path / "xid").write_text("63")  # for whichever node reads it first
+        runner.says("Xid 63")
+        runner.says("-> n3, paused")
+        (tmp_path / "xid").write_text("79")
+        runner.says("not moved (gpu-failed)")
+        runner.says('sick_node{fatal="true"', runner.metrics)
+    finally:
+        runner.stop()

@@ -21,7 +21,11 @@ PATIENT = timedelta(seconds=60)
 
 @pytest.fixture(scope="module")
 def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    path = tmp_path_factory.mktemp("nvml") / "nvml.so"
+    return build_nvml(tmp_path_factory.mktemp("nvml"))
+
+
+def build_nvml(folder: Path) -> Path:
+    path = folder / "nvml.so"
     subprocess.run(
         ["cc", "-shared", "-fPIC", "-o", path, Path(__file__).with_name("fake_nvml.c")], check=True
     )
