@@ -25,7 +25,7 @@ class CachedTakes:
                 continue
             if records.standing(record) != records.RUNNING:
                 self._read.add(name)
-            if (self._folder / name / "recoverable.json").exists():
+            if records.read_recoverable(self._folder / name):
                 begun = datetime.fromisoformat(record["begun"]).timestamp()
                 self._newest[record["job"]] = max(begun, self._newest.get(record["job"], 0.0))
         return self._newest

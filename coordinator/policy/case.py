@@ -44,6 +44,7 @@ class Shared:
     charts: Charts
     tell: Callable[[str], None]
     now: Callable[[], Now] = Now.read
+    on_healed: Callable[[], None] = lambda: None
     cases: dict[str, Case] = field(default_factory=dict)
     reserved: set[str] = field(default_factory=set)
     """Spares to which a job is on its way."""
@@ -122,6 +123,7 @@ class Case:
         self.events.put_nowait(("healed", why, {"evidence": list(evidence), command: report}))
         if job := self.examiner.record(self.job):
             self.healed = job.incarnation, self.ticks
+            self.shared.on_healed()
             if self.rules.recover:  # the next node may die before we look again
                 self.record(remedies.seen_whole(self.chart, job.incarnation, self.rules.recover, self.ticks))
 

@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.policy.symptoms import Readings, Symptom, of_readin
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.operation_records import by_age, read_record
 from cw_snapshot.coordinator.recovery.survey import census, lost_nodes
 from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
 from cw_snapshot.coordinator.settings import Settings
@@ -83,11 +84,21 @@ class Examiner:
         self.close()
         cluster = self._cluster()
         if lost := lost_nodes(self._jobs, job, cluster):
-            return Pulse(lost=lost)
+            return Pulse(ended=True) if self._stopped_by_take(job) else Pulse(lost=lost)
         self._clients = self._open.enter_context(cluster.connect(job.nodes))
         if not (found := self._feel(job, deadlines.SILENCE)).whole:
             self.close()
         return found
+
+    def _stopped_by_take(self, job: ClusterJob) -> bool:
+        """After a preemption's `take --stop`, the node may be gone before we have seen the job end."""
+        return not job.leaving and any(
+            (record.get("kind"), record.get("job")) == ("take", job.id)
+            and record["begun"] >= job.started
+            and record.get("options", {}).get("stop")
+            and record.get("result", {}).get("snapshot") not in (None, "", job.restored_from)
+            for record in map(read_record, by_age(self._settings.state_dir))
+        )
 
     def _feel(self, job: ClusterJob, limit: timedelta) -> Pulse:
         calls = {t: partial(self._clients[node].job, job.id, t, limit) for t, node in enumerate(job.nodes)}

@@ -46,9 +46,14 @@ class Healer:
         case = self._shared.cases.get(job.id)
         return case.healed[1] if case and case.healed and case.healed[0] == job.incarnation else None
 
-    async def run(self) -> None:
+    @property
+    def active(self) -> bool:
+        return bool(self._shared.cases)
+
+    async def run(self, on_healed: Callable[[], None]) -> None:
         """Run until cancelled. Recoveries and moves then finish, since a job may be stopped halfway through
         one; a second cancellation aborts them."""
+        self._shared.on_healed = on_healed
         try:
             while True:
                 with suppress(CwError, OSError):  # the runner reports that jobs can't be listed

@@ -121,6 +121,7 @@ class Runner:
     _next_look: float = 0.0
     """On the monotonic clock."""
     _reload: bool = False
+    _outdated: bool = False
     _ending: bool = False
     _begun: float = field(init=False)
     """Ticks."""
@@ -153,12 +154,13 @@ class Runner:
         loop.add_signal_handler(signal.SIGHUP, self.reload)
         loop.add_signal_handler(signal.SIGUSR1, self.notice)
         if self.around.healer:
-            self._begin(self.around.healer.run())
+            self._begin(self.around.healer.run(self._look_soon))
         try:
             while not self._ending:
                 self._woken.clear()
-                if not self._looking and (self._reload or time.monotonic() >= self._next_look):
-                    self._looking = True
+                wanted = self._reload or self._outdated or time.monotonic() >= self._next_look
+                if wanted and not self._looking:
+                    self._looking, self._outdated = True, False
                     self._begin(self._look())  # nodes may answer slowly; due work does not wait for them
                 self._start_due()
                 await self._sleep()
@@ -191,6 +193,10 @@ class Runner:
 
     # -- the loop ------------------------------------------------------------------------------
 
+    def _look_soon(self) -> None:
+        self._outdated = True
+        self._woken.set()
+
     def _give_up(self, which: Callable[[asyncio.Task[None]], bool]) -> None:
         for task in filter(which, self._tasks):
             task.cancel()
@@ -207,6 +213,8 @@ class Runner:
             await self._look_once()
         finally:
             spent = (time.process_time() - begun) * _LOOKING
+            if self.around.healer and self.around.healer.active:  # its CPU time was counted too
+                spent = min(spent, 3 * self.around.look.total_seconds())
             self._next_look = time.monotonic() + max(self.around.look.total_seconds(), spent)
             self._looking = False
             if self._noticed:

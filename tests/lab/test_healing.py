@@ -13,12 +13,15 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import namespaces, network
+from tests.build import JOBS
 from tests.coordinator.policy.test_symptoms import build_nvml
 from tests.engine import Engine, eventually
 from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.conftest import Losses, MakeLab
+from tests.lab.test_slow_ranks import PROFILED
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
+PATIENT = ("--max-pause", "60s")
 ONE_RANK = ("--nproc-per-node", "1")
 
 POLICY = """\
@@ -91,7 +94,7 @@ def crash(cluster: Cluster) -> None:
 
 
 def test_a_node_dies(cluster: Cluster, runner: Runner, undisturbed: Losses) -> None:
-    cluster.take()
+    cluster.take(*PATIENT)
     runner.start("on_node_loss: recover", "spares: [n4]")
     runner.says("watching n1, n2")
     cluster.lab.kill("n2")
@@ -107,11 +110,10 @@ def test_a_nic_flaps(cluster: Cluster, runner: Runner, undisturbed: Losses) -> N
     rules = "migrate: {on: [nic], every: 1s, per_hour: 1, cool_down: 0}"
     runner.start(rules)
     runner.says("examining its nodes for nic\n")
-    flap(cluster, "n3")
+    flap(cluster, "n3")  # otherwise the first spare
     flap(cluster, "n2")
     runner.says("moving n2 -> n4: n2 (nic): eth1 lost its carrier 3 times")
     runner.stop()  # lets the move finish
-    runner.says("n3 is sick")
     runner.says("moved n2 -> n4")
     flap(cluster, "n4")
     runner.start(rules, f"hooks: {{on_error: ['cat > {events}']}}")
@@ -124,7 +126,7 @@ def test_a_nic_flaps(cluster: Cluster, runner: Runner, undisturbed: Losses) -> N
 
 @pytest.mark.slow
 def test_the_lease_proves_a_death_under_a_take(cluster: Cluster, runner: Runner, undisturbed: Losses) -> None:
-    cluster.take()
+    cluster.take(*PATIENT)
     runner.start("on_node_loss: recover", "recover: {lease: 6s}")
     runner.says("its lease is armed")
     assert runner.process is not None
@@ -140,7 +142,7 @@ def test_the_lease_proves_a_death_under_a_take(cluster: Cluster, runner: Runner,
 
 @pytest.mark.slow
 def test_a_loss_between_two_runners(cluster: Cluster, runner: Runner, undisturbed: Losses) -> None:
-    cluster.take()
+    cluster.take(*PATIENT)
     runner.start("on_node_loss: recover")
     runner.says("watching n1, n2")
     runner.stop()
@@ -153,7 +155,7 @@ def test_a_loss_between_two_runners(cluster: Cluster, runner: Runner, undisturbe
 
 @pytest.mark.slow
 def test_a_job_that_failed_by_itself_stays_down(cluster: Cluster, runner: Runner) -> None:
-    cluster.take()
+    cluster.take(*PATIENT)
     runner.start("on_node_loss: recover")
     runner.says("watching n1, n2")
     crash(cluster)
@@ -207,5 +209,31 @@ def test_xids(engine: Engine, make_lab: MakeLab, tmp_path: Path, monkeypatch: py
         (tmp_path / "xid").write_text("79")
         runner.says("not moved (gpu-failed)")
         runner.says('sick_node{fatal="true"', runner.metrics)
+    finally:
+        runner.stop()
+
+
+@pytest.mark.slow
+def test_a_preempted_job_stays_down(cluster: Cluster, runner: Runner) -> None:
+    runner.start("on_node_loss: recover")
+    runner.says("watching n1, n2")
+    runner.stop()
+    cluster.take("--stop", *PATIENT)
+    cluster.lab.kill("n2")
+    runner.start("on_node_loss: recover")
+    runner.says('"watched": null', cluster.engine.state / "policy/healing/train.json")
+    assert "recovering" not in runner.log.read_text()
+
+
+@pytest.mark.slow
+def test_a_rank_that_is_slow_everywhere_moves_once(engine: Engine, make_lab: MakeLab) -> None:
+    runner, late = Runner(Cluster(engine, make_lab(nodes=4, nics=1), ())), engine.folder / "late"
+    late.write_text("1")
+    engine.job("train", [*PROFILED, JOBS / "profiled.py", late], "--nodes", "n1,n2", *ONE_RANK)
+    try:
+        runner.start("migrate: {on: [slow], every: 2s, slow_for: 0, cool_down: 0}")
+        runner.says("n2 -> n3, paused")
+        runner.says("not moved (slow-again)")
+        runner.says('kind="node",link="",node="n3"', runner.metrics)
     finally:
         runner.stop()

@@ -18,6 +18,7 @@ import pytest
 from cw_snapshot.coordinator.allocation import Ends
 from cw_snapshot.coordinator.lead.stragglers import Verdict
 from cw_snapshot.coordinator.policy import runner as runner_module
+from cw_snapshot.coordinator.policy.cached import CachedTakes
 from cw_snapshot.coordinator.policy.clocks import Now
 from cw_snapshot.coordinator.policy.document import PolicyDocument
 from cw_snapshot.coordinator.policy.due import Outcome, Why
@@ -340,6 +341,20 @@ def test_metrics(tmp_path: Path) -> None:
     assert 'cw_snapshot_safe_timestamp_seconds{job_id="a",policy="all"} 100.0' in lines
     assert 'cw_snapshot_failures_total{code="store-full",job_id="a",policy="all"} 2.0' in lines
     assert not any('"ended"' in line for line in lines)
+
+
+def test_a_snapshot_that_is_only_in_the_caches(tmp_path: Path) -> None:
+    for name, minute in (("x-take-1", 2), ("x-take-2", 3)):
+        record = {"job": "a", "outcome": "lost", "begun": f"1970-01-01T00:0{minute}:00+00:00"}
+        (make_private(tmp_path / "operations" / name) / "operation.json").write_text(json.dumps(record))
+    (tmp_path / "operations/x-take-1/recoverable.json").write_text('{"snapshot": "S"}')
+    metrics = Metrics(recoverable=CachedTakes(tmp_path).newest)
+    metrics.update({"a": JobMemory(story=Story(begun_at=50.0))}, {"a"})
+    values = {sample.name: sample.value for family in metrics.collect() for sample in family.samples}
+    assert [values[f"cw_snapshot_{level}_timestamp_seconds"] for level in ("safe", "recoverable")] == [
+        50,
+        120,
+    ]
 
 
 def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> None:
