@@ -51,7 +51,7 @@ PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 SlurmctldParameters=preempt_send_user_signal
 KillWait=5
-SchedulerParameters=sched_min_interval=0,batch_sched_delay=0,sched_interval=1
+SchedulerParameters=sched_min_interval=0,batch_sched_delay=0,sched_interval=1,permit_job_expansion
 """
 
 
@@ -66,10 +66,11 @@ class Slurm:
     :param proctrack: how slurmd finds the processes of a job: `linuxproc`, `pgid` or `cgroup`.
     :param grace_seconds: that a job has when its node is taken away.
     :param lab: its nodes are those of the cluster; None for one node, which is this machine.
+    :param spares: nodes on which `main` preempts the jobs of a third partition, `filler`.
     """
 
     def __init__(
-        self, folder: Path, proctrack: str = "linuxproc", grace_seconds: int = 0, lab: LabPlan | None = None
+        self, folder: Path, proctrack: str = "linuxproc", grace_seconds: int = 0, lab: LabPlan | None = None, spares: str = "",
     ) -> None:
         self.folder = folder
         self.own = {"SLURM_CONF": str(folder / "slurm.conf")}
@@ -99,6 +100,8 @@ class Slurm:
             f"PartitionName=main {everywhere} Default=YES PriorityTier=1 GraceTime={grace_seconds}\n",
             f"PartitionName=urgent {everywhere} PriorityTier=10 PreemptMode=OFF\n",
         ]
+        if spares:
+            lines.append(f"PartitionName=filler Nodes={spares} PriorityTier=0\n")
         (folder / "slurm.conf").write_text("".join(lines))
         if proctrack == "cgroup":
             (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\nCgroupMountpoint=/sys/fs/cgroup\n")
