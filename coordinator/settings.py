@@ -188,6 +188,10 @@ class Settings:
     """Where the commands of ordinary users find the agent."""
     user_nodes: bool = False
     """Ordinary users may restore their jobs on any nodes of the cluster, past any scheduler."""
+    ask_slurm: bool = True
+    """Spares and node states of a job in an allocation come from Slurm."""
+    spare_timeout: timedelta = timedelta(minutes=3)
+    """How long a request for spares may wait in the scheduler's queue."""
     audit_file: Path | None = None
     """Gets the audit trail; None for audit.jsonl in the state directory."""
     audit_socket: str = ""
@@ -257,6 +261,8 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "pass_env": parse_variables,
     "socket": _absolute,
     "user_nodes": _parse_switch,
+    "ask_slurm": _parse_switch,
+    "spare_timeout": parse_duration,
     "audit_file": _optional_path,
     "audit_socket": lambda text: str(_optional_path(text) or ""),
 }

@@ -70,7 +70,12 @@ class Slurm:
     """
 
     def __init__(
-        self, folder: Path, proctrack: str = "linuxproc", grace_seconds: int = 0, lab: LabPlan | None = None, spares: str = "",
+        self,
+        folder: Path,
+        proctrack: str = "linuxproc",
+        grace_seconds: int = 0,
+        lab: LabPlan | None = None,
+        spares: str = "",
     ) -> None:
         self.folder = folder
         self.own = {"SLURM_CONF": str(folder / "slurm.conf")}
@@ -79,6 +84,7 @@ class Slurm:
         self._daemons: list[subprocess.Popen[bytes]] = []
         self._sockets = Path(tempfile.mkdtemp(prefix="cw-slurm-"))
         """Names of sockets have 108 bytes at most (unix(7)), and those of slurmstepd are long."""
+        self._sockets.chmod(0o755)  # ordinary users submit jobs too
         self._enter: dict[str, list[str]] = {f"cw{os.getpid()}": []}
         """The nodes, each with the words that run a command there."""
         addresses, ours = ["127.0.0.1"], "127.0.0.1"

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from cw_snapshot.coordinator import allocation
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob
 from cw_snapshot.coordinator.schedulers.plain import PlainScheduler
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
+from cw_snapshot.coordinator.schedulers.slurm import SlurmScheduler
 from cw_snapshot.coordinator.settings import Settings
 
 __all__ = ["NoSparesError", "NodeState", "Scheduler", "scheduler_of"]
@@ -15,4 +17,7 @@ def scheduler_of(job: ClusterJob, settings: Settings) -> Scheduler:
 
     :raises SettingsError: the cluster file's `spares` or `node_states` can't be used.
     """
-    return PlainScheduler.of(job, settings)
+    plain = PlainScheduler.of(job, settings)
+    if settings.ask_slurm and allocation.JOB in job.labels:
+        return SlurmScheduler(plain, settings.spare_timeout)
+    return plain

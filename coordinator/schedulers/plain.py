@@ -58,17 +58,22 @@ class PlainScheduler(Scheduler):
 
     def spares(self, count: int, *, idle: Sequence[str], plan_only: bool = False) -> list[str]:
         fit, unfit = [], [f"{node}: busy or silent" for node in self.pool or () if node not in idle]
-        for node, state in self.states([node for node in idle if node not in self.job.nodes]).items():
-            if state.off or state.draining:
-                unfit.append(f"{node}: {'off' if state.off else 'drained'} ({state.reason})")
-            elif self.pool is not None and node not in self.pool:
-                unfit.append(f"{node}: idle, but not among the cluster file's spares")
+        for node in (node for node in idle if node not in self.job.nodes):
+            if flaw := self.flaw(node, self.pool):
+                unfit.append(f"{node}: {flaw}")
             else:
                 fit.append(node)
         if len(fit) < count:
             evidence = unfit or ["every other node is busy or silent"]
             raise NoSparesError(job=self.job.id, count=count, found=len(fit), evidence=evidence)
         return fit[:count]
+
+    def flaw(self, node: str, pool: Sequence[str] | None) -> str:
+        """Why an idle node can't be a spare; empty if it can."""
+        state = self.marks.state(node)
+        if state.off or state.draining:
+            return f"{'off' if state.off else 'drained'} ({state.reason})"
+        return "" if pool is None or node in pool else "not among the cluster file's spares"
 
     def claim(self, nodes: Sequence[str]) -> None:
         for node, state in self.states(nodes).items():

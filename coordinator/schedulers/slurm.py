@@ -1,0 +1,147 @@
+"""Spares for a job in a Slurm allocation: its own idle nodes first, then more from its partition."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import timedelta
+
+from cw_snapshot.coordinator import allocation
+from cw_snapshot.coordinator.ownership import warn
+from cw_snapshot.coordinator.records.owners import of_uid, owner_of
+from cw_snapshot.coordinator.schedulers import slurm_client as client
+from cw_snapshot.coordinator.schedulers.plain import PlainScheduler
+from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
+from cw_snapshot.coordinator.schedulers.slurm_facts import SlurmJob, SlurmNode
+from cw_snapshot.errors import CwError, ExitCode
+
+
+class AllocationUnusableError(CwError):
+    """Job {job} can't use Slurm job {number!r}: {why}.
+
+    Fix: requeue the batch job or submit it again, and it resumes from its newest snapshot. {otherwise}
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+class AllocationNotOwnedError(CwError):
+    """Job {job} belongs to {owner}, but Slurm job {number} to {other}, so we leave that allocation alone.
+
+    Fix: run jobs as the user who submits them. {otherwise}
+    """
+
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+class SlurmScheduler(Scheduler):
+    """:param plain: the site's node states and list of spares, which hold here too.
+    :param limit: how long a request may wait in Slurm's queue."""
+
+    def __init__(self, plain: PlainScheduler, limit: timedelta) -> None:
+        self._plain, self._job, self._limit = plain, plain.job, limit
+        self._number = self._job.labels[allocation.JOB]
+        self._added: list[str] = []
+        self._verified = False
+        """The allocation was seen to hold a node of the job; it may give them all up afterwards."""
+
+    def states(self, nodes: Sequence[str]) -> dict[str, NodeState]:
+        states = self._plain.states(nodes)
+        try:
+            known = client.nodes()
+        except client.SlurmRefusedError as error:
+            if not any(state.off for node, state in states.items() if node in self._job.nodes):
+                raise
+            warn(" ".join([error.message, *error.evidence]))  # the proof does not depend on Slurm
+            return states
+        for node, state in states.items():
+            if (one := known.get(node)) and one.withdrawn:
+                states[node] = replace(state, draining=True, reason=state.reason or one.reason or one.state)
+        return states
+
+    def spares(self, count: int, *, idle: Sequence[str], plan_only: bool = False) -> list[str]:
+        others = [node for node in idle if node not in self._job.nodes]
+        return self._get(count, others, self._plain.pool, plan_only=plan_only)
+
+    def claim(self, nodes: Sequence[str]) -> None:
+        named = list(dict.fromkeys(nodes))
+        self._get(len(named), named, None, plan_only=False)
+
+    def give_back(self, nodes: Sequence[str]) -> None:
+        if added := [node for node in nodes if node in self._added]:
+            client.shrink(self._allocation()[0], added)
+
+    def leave(self, node: str, reason: str | None) -> None:
+        found, held = self._allocation()
+        if node not in held:  # Slurm has dropped it
+            return
+        one, mark = client.nodes().get(node), self._plain.marks.state(node)
+        withdrawn = one is not None and one.withdrawn
+        if reason is None and (mark.off or mark.draining):
+            reason = mark.reason  # or Slurm would give it to the next job
+        if reason is not None and not withdrawn:  # an administrator's reason stays
+            client.drain(node, reason)
+        # A healthy node that was swapped for the allocation's own spare is the next spare.
+        if node != found.batch_host and (self._added or withdrawn or reason is not None):
+            client.shrink(found, [node])
+
+    def _allocation(self) -> tuple[SlurmJob, list[str]]:
+        """The job's allocation and its nodes. The label comes from a user's environment: verify it."""
+        if not re.fullmatch(r"[0-9]{1,10}(_[0-9]{1,10})?", self._number):
+            raise self._unusable("that is no job number")
+        found = client.job(f"--jobs={self._number}")
+        if (other := of_uid(found.uid)) != (owner := owner_of(self._job)):
+            raise AllocationNotOwnedError(
+                job=self._job.id,
+                owner=owner,
+                number=self._number,
+                other=other,
+                otherwise=client.WITHOUT_SLURM,
+            )
+        if found.state != "RUNNING":
+            raise self._unusable(f"it is {found.state}")
+        held = client.nodes_of(found)
+        if not self._verified and not set(held) & set(self._job.nodes):
+            raise self._unusable(f"it has {found.hostlist}, none of the job's nodes")
+        self._verified = True
+        return found, held
+
+    def _unusable(self, why: str) -> AllocationUnusableError:
+        return AllocationUnusableError(
+            job=self._job.id, number=self._number, why=why, otherwise=client.WITHOUT_SLURM
+        )
+
+    def _get(
+        self, count: int, offered: Sequence[str], pool: Sequence[str] | None, *, plan_only: bool
+    ) -> list[str]:
+        (found, held), known = self._allocation(), client.nodes()
+        if found.batch_host and self._plain.marks.state(found.batch_host).off:
+            raise self._unusable(f"its batch script has died with {found.batch_host}")
+        flaws = {
+            node: self._flaw(node, known.get(node), found.partition, None if node in held else pool)
+            for node in offered
+        }
+        fit = [node for node in offered if not flaws[node]]
+        if len(fit) < count:
+            evidence = [f"{node}: {flaw}" for node, flaw in flaws.items() if flaw]
+            evidence = evidence or ["every other node is busy or silent"]
+            raise NoSparesError(job=self._job.id, count=count, found=len(fit), evidence=evidence)
+        own, outside = [n for n in fit if n in held][:count], [n for n in fit if n not in held]
+        if plan_only or len(own) == count:
+            return [*own, *sorted(outside, key=lambda node: known[node].readiness(found.partition))][:count]
+        try:
+            added = client.expand(found, count - len(own), sorted(known.keys() - outside), self._limit)
+        except client.SlurmRefusedError as error:
+            error.evidence += [f"{node}: {known[node].state}" for node in outside[:10]]
+            raise
+        self._added += added
+        return own + added
+
+    def _flaw(self, node: str, one: SlurmNode | None, partition: str, pool: Sequence[str] | None) -> str:
+        """Why a node can't be a spare; empty if it can."""
+        if one is None or partition not in one.tiers:
+            return f"not in partition {partition}, and Slurm expands a job only within its partition"
+        if one.withdrawn or one.has("not_responding"):
+            return f"{one.state} in Slurm ({one.reason or 'no reason given'})"
+        return self._plain.flaw(node, pool)

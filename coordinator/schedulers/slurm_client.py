@@ -1,0 +1,183 @@
+"""Slurm's commands, each with a deadline."""
+
+from __future__ import annotations
+
+import math
+import os
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from typing import Any, TypeVar
+
+from cw_snapshot.coordinator.schedulers import slurm_facts
+from cw_snapshot.coordinator.schedulers.slurm_facts import SlurmJob, SlurmNode
+from cw_snapshot.errors import CwError, ExitCode
+
+ANSWER = timedelta(seconds=15)
+"""A little more than Slurm's default MessageTimeout, so that a command can say what is wrong."""
+_INHERITED = ("PATH", "LD_LIBRARY_PATH", "SLURM_CONF", "SLURM_CONF_SERVER")
+"""Other variables filter squeue's output, change what salloc asks for, or are root's secrets."""
+_WATCHDOG = """
+trap '' HUP TERM
+read -r finished || { kill -TERM 0; sleep 1; }
+for try in 1 2 3 4 5 6; do scancel --name="$1" && break; sleep 10; done
+"""
+"""Cancels a request when we are done or dead. Its process group holds only itself and salloc."""
+WITHOUT_SLURM = "To pass over Slurm, set CW_SNAPSHOT_ASK_SLURM=no and name nodes with --to."
+_FIXES = {
+    "dependency problem": (
+        "add permit_job_expansion to SchedulerParameters in slurm.conf, or give jobs an idle node of their "
+        "own; see docs/spares.md."
+    ),
+    "Unable to allocate": (
+        "free a node of the job's partition, or raise the setting `spare_timeout`; see docs/spares.md."
+    ),
+}
+_T = TypeVar("_T")
+
+
+class SlurmRefusedError(CwError):
+    """Slurm did not {what}.
+
+    Fix: {fix}
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+def _refusal(what: str, *said: str) -> SlurmRefusedError:
+    fixes = (fix for sign, fix in _FIXES.items() if any(sign in line for line in said))
+    fix = next(fixes, f"resolve what it reports; its commands must work on this machine. {WITHOUT_SLURM}")
+    return SlurmRefusedError(what=what, fix=fix, evidence=list(dict.fromkeys(said))[-10:])
+
+
+def _environment() -> dict[str, str]:
+    return {name: os.environ[name] for name in _INHERITED if name in os.environ}
+
+
+def run(
+    what: str, *words: str, limit: timedelta = ANSWER, cwd: str = "/", **how: Any
+) -> subprocess.CompletedProcess[str]:
+    """:param what: completes "Slurm did not".
+    :raises SlurmRefusedError: with the command's own words."""
+    seconds = limit.total_seconds()
+    try:
+        done = subprocess.run(
+            words, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace",
+            env=_environment(), cwd=cwd, timeout=seconds, check=False, **how,
+        )  # fmt: skip
+    except OSError as error:
+        raise _refusal(what, f"{words[0]}: {error.strerror}") from error
+    except subprocess.TimeoutExpired as error:
+        said = (error.stderr or b"").decode(errors="replace").splitlines()
+        raise _refusal(what, *said, f"{words[0]}: no answer within {seconds:g} s") from error
+    if done.returncode:
+        raise _refusal(what, *(done.stderr or done.stdout).splitlines())
+    return done
+
+
+def _ask(what: str, parse: Callable[[str], _T], *words: str) -> _T:
+    try:
+        return parse(run(what, *words, "--noheader", "--all").stdout)
+    except ValueError as error:
+        raise _refusal(what, f"{words[0]}: {error}") from error
+
+
+def job(*selection: str) -> SlurmJob:
+    """The one job that these options of squeue select."""
+    words = ("squeue", *selection, "--states=all", f"--Format={slurm_facts.JOB_FORMAT}")
+    return _ask(f"describe the job ({selection[0]})", slurm_facts.parse_job, *words)
+
+
+def nodes() -> dict[str, SlurmNode]:
+    """All nodes that are in a partition."""
+    words = ("sinfo", "--Node", f"--Format={slurm_facts.NODE_FORMAT}")
+    return _ask("describe its nodes", slurm_facts.parse_nodes, *words)
+
+
+def nodes_of(found: SlurmJob) -> list[str]:
+    if not found.hostlist:
+        return []
+    return run(f"expand {found.hostlist}", "scontrol", "show", "hostnames", found.hostlist).stdout.split()
+
+
+def drain(node: str, reason: str) -> None:
+    # scontrol strips a quote at either end.
+    text = f'Reason="cw-snapshot: {" ".join(reason.split())}"'
+    run(f"drain {node}", "scontrol", "update", f"NodeName={node}", "State=DRAIN", text)
+
+
+def expand(target: SlurmJob, count: int, excluded: Collection[str], limit: timedelta) -> list[str]:
+    """Add whole nodes to a running job: allocate them as a second job, which then hands them over.
+
+    :param limit: how long that job may wait in the queue.
+    """
+    name = f"cw-snapshot-spare-{target.number}-{os.urandom(6).hex()}"
+    seconds = max(2, math.ceil(limit.total_seconds()))  # with 1, salloc does not queue and can't preempt
+    what = f"give job {target.number} {count} more {'node' if count == 1 else 'nodes'} within {seconds} s"
+    words = ["salloc", "--no-shell", "--no-bell", "--exclusive", f"--job-name={name}", f"--nodes={count}"]
+    words += [f"--immediate={seconds}", f"--exclude={','.join(excluded)}", *target.expansion_options()]
+    # As the job's user, whose limits then apply.
+    user: dict[str, Any] = {"user": target.uid, "group": target.gid, "extra_groups": []} if target.uid else {}
+    with _cancelled_afterwards(name) as group:
+        run(what, *words, limit=limit + ANSWER, process_group=group, **user)
+        extra = job(f"--name={name}", f"--user={target.uid}")
+        got = nodes_of(extra)
+        _resize(
+            f"add {', '.join(got)} to job {target.number}",
+            target,
+            lambda held: [] if set(got) <= set(held) else [f"JobId={extra.number}", "NumNodes=0"],
+        )
+    return got
+
+
+def shrink(target: SlurmJob, leaving: Collection[str]) -> None:
+    """Take nodes out of a running job. Slurm kills the job's steps there."""
+
+    def change(held: list[str]) -> list[str]:
+        kept = [node for node in held if node not in leaving]
+        return [] if kept == held or not kept else [f"JobId={target.number}", f"NodeList={','.join(kept)}"]
+
+    _resize(f"take {', '.join(leaving)} out of job {target.number}", target, change)
+
+
+def _resize(what: str, target: SlurmJob, change: Callable[[list[str]], list[str]]) -> None:
+    """Repeat an update until the job's nodes need no change. For a few seconds after a resize, scontrol
+    22.05 says "Job update not available right now" and exits with 0."""
+    until, said = time.monotonic() + ANSWER.total_seconds(), None
+    with tempfile.TemporaryDirectory() as folder:  # scontrol writes slurm_job_N_resize.sh
+        while words := change(nodes_of(job(f"--jobs={target.number}"))):
+            if said is not None:
+                if time.monotonic() > until:
+                    raise _refusal(what, *said.splitlines())
+                time.sleep(1)
+            try:
+                done = run(what, "scontrol", "update", *words, cwd=folder)
+                said = done.stdout + done.stderr
+            except SlurmRefusedError as error:
+                if "try again" not in (said := "\n".join(error.evidence)):
+                    raise
+
+
+@contextmanager
+def _cancelled_afterwards(name: str) -> Iterator[int]:
+    """No Slurm job of this name outlives the context, even if we are killed. Yields salloc's group."""
+    watchdog = subprocess.Popen(
+        ["/bin/sh", "-c", _WATCHDOG, "sh", name],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        env=_environment(),
+        cwd="/",
+        process_group=0,
+    )
+    word = b""
+    try:
+        yield watchdog.pid
+        word = b"finished\n"
+    finally:
+        with suppress(subprocess.TimeoutExpired):  # it keeps trying
+            watchdog.communicate(word, timeout=ANSWER.total_seconds())

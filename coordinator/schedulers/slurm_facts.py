@@ -1,0 +1,93 @@
+"""What squeue and sinfo print, and what follows from it. Pure.
+
+`--Format=NAME:|` prints a field in full, then a bar (squeue(1)). The one field of free text comes last.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+
+JOB_FORMAT = (
+    "JobID:|,UserID:|,GroupID:|,State:|,NodeList:|,BatchHost:|,Partition:|,QOS:|,Account:|,Reservation:|,"
+    "tres-per-node:|,Feature:"
+)
+NODE_FORMAT = "NodeList:|,PartitionName:|,PriorityTier:|,StateComplete:|,Reason:"
+_UNSET = ("(null)", "N/A", "n/a")
+
+
+@dataclass(frozen=True, slots=True)
+class SlurmJob:
+    """One line of squeue."""
+
+    number: int
+    uid: int
+    gid: int
+    state: str
+    hostlist: str
+    batch_host: str
+    partition: str
+    qos: str
+    account: str
+    reservation: str
+    gres: str
+    features: str
+
+    def expansion_options(self) -> list[str]:
+        """salloc's options for more nodes like the job's. Slurm insists on the same partition and QOS."""
+        options = {
+            "dependency": f"expand:{self.number}",
+            "partition": self.partition,
+            "qos": self.qos,
+            "account": self.account,
+            "reservation": self.reservation,
+            "gres": re.sub(r"\bgres[:/]", "", self.gres),
+            "constraint": self.features,
+        }
+        return [f"--{name}={value}" for name, value in options.items() if value]
+
+
+@dataclass(frozen=True, slots=True)
+class SlurmNode:
+    """The lines of sinfo about one node."""
+
+    state: str
+    """Such as `allocated+drain`."""
+    reason: str
+    tiers: dict[str, int] = field(default_factory=dict)
+    """The PriorityTier of each of its partitions."""
+
+    def has(self, *flags: str) -> bool:
+        return any(flag in flags for flag in re.findall(r"\w+", self.state))
+
+    @property
+    def withdrawn(self) -> bool:
+        """Slurm wants no job there. No state proves that a node is off: DOWN says that slurmd is silent, and
+        POWERED_DOWN that SuspendTimeout has passed, whatever SuspendProgram did (slurm.conf(5))."""
+        return self.has("down", "drain", "fail")
+
+    def readiness(self, partition: str) -> tuple[bool, bool]:
+        """Sorts idle nodes first, then those whose work the partition may be able to preempt."""
+        return self.state != "idle", min(self.tiers.values()) >= self.tiers[partition]
+
+
+def parse_job(text: str) -> SlurmJob:
+    """:raises ValueError: it is not exactly one job in :data:`JOB_FORMAT`."""
+    lines, bars = text.splitlines(), JOB_FORMAT.count("|")
+    if len(lines) != 1 or lines[0].count("|") < bars:
+        raise ValueError(f"expected one job, got {text[:200]!r}")
+    number, uid, gid, *rest = ("" if word in _UNSET else word for word in lines[0].strip().split("|", bars))
+    return SlurmJob(int(number), int(uid), int(gid), *rest)
+
+
+def parse_nodes(text: str) -> dict[str, SlurmNode]:
+    """:raises ValueError: there is no node in :data:`NODE_FORMAT`."""
+    nodes: dict[str, SlurmNode] = {}
+    # Other lines continue a reason.
+    for line in re.finditer(r"^([^|\s]+)\|([^|\s]*)\|(\d{1,9})\|([^|\s]+)\|(.*)$", text, re.MULTILINE):
+        name, partition, tier, state, reason = (word.strip() for word in line.groups())
+        node = nodes.setdefault(name, SlurmNode(state.lower(), "" if reason == "none" else reason))
+        node.tiers[partition] = int(tier)
+    if not nodes:
+        raise ValueError(f"expected nodes, got {text[:200]!r}")
+    return nodes

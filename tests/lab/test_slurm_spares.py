@@ -1,0 +1,121 @@
+"""A batch job of a real Slurm gets spares, and outlasts the loss of its nodes (docs/spares.md)."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Iterator
+from datetime import timedelta
+
+import pytest
+
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator.schedulers import NodeState, NoSparesError, scheduler_of
+from cw_snapshot.coordinator.schedulers.slurm import AllocationNotOwnedError
+from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError
+from cw_snapshot.coordinator.settings import Settings
+from tests.engine import COMMAND, eventually
+from tests.lab.cluster import Cluster
+from tests.slurm import Slurm
+
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
+
+
+@pytest.fixture
+def slurm(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Slurm]:
+    made = Slurm(cluster.engine.folder / "slurm", lab=cluster.lab.plan, spares="n4")
+    cluster.engine.environment.update(made.own)
+    monkeypatch.setenv("SLURM_CONF", made.own["SLURM_CONF"])
+    yield made
+    made.end()
+
+
+def sleeper(slurm: Slurm, *options: str) -> int:
+    job = slurm.submit("#!/bin/sh\nexec sleep 600\n", *options, environment={})
+    slurm.wait_state(job, "RUNNING")
+    return job
+
+
+def train(cluster: Cluster, slurm: Slurm, allocation: str) -> int:
+    words = [COMMAND, "resume-or-run", "--job-id", "train", "--nodes", "n1,n2", "--nproc-per-node", "1", "--"]
+    words += [sys.executable, "-u", *cluster.program, "--out", cluster.out, "--slow-while", cluster.slow]
+    script = f"#!/bin/bash\nexec {shlex.join(map(str, words))}\n"
+    options = ("--no-kill", "--exclusive", f"--nodelist={allocation}")
+    job = slurm.submit(script, *options, environment=cluster.engine.environment)
+    cluster.wait_steps(3)
+    return job
+
+
+def requests(slurm: Slurm) -> list[str]:
+    return [name for name in slurm.run("squeue", "-h", "-o", "%j").split() if "spare" in name]
+
+
+def test_a_batch_job_outlasts_a_restart_and_a_death(cluster, slurm, undisturbed):
+    engine, filler = cluster.engine, sleeper(slurm, "--partition=filler", "--exclusive")
+    job = train(cluster, slurm, "n[1-3]")
+    unmovable = ("--interface", "none", "--or-restart", "--drain", "Xid 63", "--json")
+    assert engine.ok("migrate", "train", "--from", "n2", *unmovable).json["restarted"]
+    assert (slurm.facts(job)["NodeList"], slurm.state(filler)) == ("n[1,3]", "RUNNING")
+    assert slurm.run("sinfo", "-h", "-n", "n2", "-o", "%E").strip() == "cw-snapshot: Xid 63"
+    cluster.wait_steps(3)
+
+    cluster.lab.kill("n3", confirmed=False)
+    slurm.run("scontrol", "update", "NodeName=n3", "State=DOWN", "Reason=silent")
+    assert engine.run("recover", "train", "--wait", "0s", "--json").json["code"] == "death-unproven"
+    cluster.lab.kill("n3")
+    assert engine.ok("recover", "train", "--json").json["recovered"]
+    assert (slurm.facts(job)["NodeList"], slurm.state(filler)) == ("n[1,4]", "PENDING")
+    assert cluster.finish() == undisturbed
+    assert slurm.wait_state(job, "COMPLETED", "FAILED")["ExitCode"] == "0:0", slurm.output(job)
+    assert slurm.facts(job)["Restarts"] == "0"
+
+
+def test_before_slurm_notices_and_off_the_batch_host(cluster, slurm):
+    engine, job = cluster.engine, train(cluster, slurm, "n[1-2]")
+    other = sleeper(slurm, "--nodelist=n[3-4]", "--exclusive")
+    cluster.take("--max-pause", "60s")
+    cluster.lab.kill("n2")
+    killed = engine.other_process([COMMAND, "recover", "train"], env=engine.environment)
+    eventually("it asks for a node", lambda: requests(slurm))
+    killed.kill()
+    eventually("its request is gone", lambda: not requests(slurm), 30)
+
+    slurm.run("scancel", str(other))
+    report = engine.ok("recover", "train", "--to", "n4", "--json").json
+    assert slurm.facts(job)["NodeList"] == "n[1,4]", report
+    slurm.run("scontrol", "update", "NodeName=n2", "State=DOWN", "Reason=silent")
+    engine.ok("migrate", "train", "--from", "n1", "--or-restart", "--drain", "fan", "--max-pause", "60s")
+    cluster.wait_steps(3)
+    assert (slurm.facts(job)["NodeList"], slurm.state(job)) == ("n[1,3-4]", "RUNNING")
+    slurm.run("scancel", str(job))
+    eventually("every process has ended", lambda: not slurm.processes(job))
+
+
+def test_requests_and_refusals(slurm, tmp_path):
+    job = sleeper(slurm, "--nodelist=n1", "--time=60")
+    sleeper(slurm, "--nodelist=n2")
+
+    def scheduler(seconds=30, owner=""):
+        record = ClusterJob("j", 1, ["n1"], [], "", labels={"slurm.job": str(job)}, owner=owner)
+        return scheduler_of(record, Settings(tmp_path, spare_timeout=timedelta(seconds=seconds)))
+
+    with pytest.raises(AllocationNotOwnedError):
+        scheduler(owner="uid:1234").claim(["n3"])
+    with pytest.raises(SlurmRefusedError, match=r"(?s)Unable to allocate.*n2: mixed.*spare_timeout"):
+        scheduler(2).claim(["n2"])
+    assert not requests(slurm)
+    ours = scheduler()
+    assert ours.spares(1, idle=["n2", "n3"], plan_only=True) == ["n3"]
+    assert ours.spares(2, idle=["n2", "n3", "n4"]) == ["n3", "n4"]
+    ours.give_back(["n3", "n4"])
+    assert slurm.facts(job)["NodeList"] == "n1"
+
+    slurm.run("scontrol", "update", "NodeName=n3", "State=DRAIN", "Reason=a | b")
+    assert ours.states(["n3", "x"]) == {"n3": NodeState(draining=True, reason="a | b"), "x": NodeState()}
+    with pytest.raises(NoSparesError, match="drain"):
+        ours.claim(["n3"])
+    configuration = slurm.folder / "slurm.conf"
+    configuration.write_text(configuration.read_text().replace(",permit_job_expansion", ""))
+    slurm.run("scontrol", "reconfigure")
+    with pytest.raises(SlurmRefusedError, match="permit_job_expansion"):
+        ours.claim(["n4"])
