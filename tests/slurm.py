@@ -139,6 +139,10 @@ class Slurm:
                 subprocess.Popen([*enter, path, *words[1:]], env=self.environment, stdout=out, stderr=out)
             )
 
+    def public_configuration(self) -> Path:
+        """A copy of slurm.conf that ordinary users can read."""
+        return Path(shutil.copy(self.folder / "slurm.conf", self._sockets))
+
     def node_states(self) -> set[str]:
         done = self.run("sinfo", "-h", "-N", "-o", "%t", check=False)
         return set(done.split())

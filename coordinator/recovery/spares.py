@@ -46,11 +46,17 @@ class Exchange:
 
     def _return(self, old: Sequence[str], new: Sequence[str], drain: str | None) -> None:
         used = [*(self.jobs.find(self.job.id) or self.job).nodes, *undecided(self.jobs, self.job.id)]
-        try:
-            if unused := [node for node in new if node not in used]:
+        if unused := [node for node in new if node not in used]:
+            with self._noting():
                 self.scheduler.give_back(unused)
-            for node in old:
-                if node not in used:
+        for node in old:
+            if node not in used:
+                with self._noting():  # the next must still be drained
                     self.scheduler.leave(node, drain)
+
+    @contextmanager
+    def _noting(self) -> Iterator[None]:
+        try:
+            yield
         except CwError as error:
             self.notes.append(" ".join([error.message, *error.evidence]))

@@ -82,8 +82,10 @@ class SlurmScheduler(Scheduler):
             reason = mark.reason  # or Slurm would give it to the next job
         if reason is not None and not withdrawn:  # an administrator's reason stays
             client.drain(node, reason)
+        if mark.off or node == found.batch_host:  # Slurm drops the first itself, and the job needs the second
+            return
         # A healthy node that was swapped for the allocation's own spare is the next spare.
-        if node != found.batch_host and (self._added or withdrawn or reason is not None):
+        if self._added or withdrawn or reason is not None:
             client.shrink(found, [node])
 
     def _allocation(self) -> tuple[SlurmJob, list[str]]:

@@ -6,7 +6,6 @@ import math
 import os
 import subprocess
 import tempfile
-import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -28,7 +27,7 @@ for try in 1 2 3 4 5 6; do scancel --name="$1" && break; sleep 10; done
 """Cancels a request when we are done or dead. Its process group holds only itself and salloc."""
 WITHOUT_SLURM = "To pass over Slurm, set CW_SNAPSHOT_ASK_SLURM=no and name nodes with --to."
 _FIXES = {
-    "dependency problem": (
+    "allocate failed: Requested operation not supported": (
         "add permit_job_expansion to SchedulerParameters in slurm.conf, or give jobs an idle node of their "
         "own; see docs/spares.md."
     ),
@@ -111,13 +110,14 @@ def drain(node: str, reason: str) -> None:
 
 
 def expand(target: SlurmJob, count: int, excluded: Collection[str], limit: timedelta) -> list[str]:
-    """Add whole nodes to a running job: allocate them as a second job, which then hands them over.
+    """Add nodes to a running job: allocate them as a second job, which then hands them over.
 
     :param limit: how long that job may wait in the queue.
     """
     name = f"cw-snapshot-spare-{target.number}-{os.urandom(6).hex()}"
     seconds = max(2, math.ceil(limit.total_seconds()))  # with 1, salloc does not queue and can't preempt
-    what = f"give job {target.number} {count} more {'node' if count == 1 else 'nodes'} within {seconds} s"
+    what = f"add {count} {'node' if count == 1 else 'nodes'} to job {target.number}"
+    # Slurm ignores --exclusive if the job itself shares its nodes.
     words = ["salloc", "--no-shell", "--no-bell", "--exclusive", f"--job-name={name}", f"--nodes={count}"]
     words += [f"--immediate={seconds}", f"--exclude={','.join(excluded)}", *target.expansion_options()]
     # As the job's user, whose limits then apply.
@@ -126,40 +126,28 @@ def expand(target: SlurmJob, count: int, excluded: Collection[str], limit: timed
         run(what, *words, limit=limit + ANSWER, process_group=group, **user)
         extra = job(f"--name={name}", f"--user={target.uid}")
         got = nodes_of(extra)
-        _resize(
-            f"add {', '.join(got)} to job {target.number}",
-            target,
-            lambda held: [] if set(got) <= set(held) else [f"JobId={extra.number}", "NumNodes=0"],
-        )
+        what = f"add {', '.join(got)} to job {target.number}"
+        held, said = _resize(what, target, f"JobId={extra.number}", "NumNodes=0")
+        if len(set(got) & held) != count:
+            raise _refusal(what, *said)
     return got
 
 
 def shrink(target: SlurmJob, leaving: Collection[str]) -> None:
     """Take nodes out of a running job. Slurm kills the job's steps there."""
+    what = f"take {', '.join(leaving)} out of job {target.number}"
+    if kept := [node for node in nodes_of(target) if node not in leaving]:
+        held, said = _resize(what, target, f"JobId={target.number}", f"NodeList={','.join(kept)}")
+        if held & set(leaving):
+            raise _refusal(what, *said)
 
-    def change(held: list[str]) -> list[str]:
-        kept = [node for node in held if node not in leaving]
-        return [] if kept == held or not kept else [f"JobId={target.number}", f"NodeList={','.join(kept)}"]
 
-    _resize(f"take {', '.join(leaving)} out of job {target.number}", target, change)
-
-
-def _resize(what: str, target: SlurmJob, change: Callable[[list[str]], list[str]]) -> None:
-    """Repeat an update until the job's nodes need no change. For a few seconds after a resize, scontrol
-    22.05 says "Job update not available right now" and exits with 0."""
-    until, said = time.monotonic() + ANSWER.total_seconds(), None
+def _resize(what: str, target: SlurmJob, *update: str) -> tuple[set[str], list[str]]:
+    """Returns the job's nodes afterwards, and what scontrol said. Its status tells too little: 22.05 tries
+    for a few seconds, says "Job update not available right now", and exits with 0."""
     with tempfile.TemporaryDirectory() as folder:  # scontrol writes slurm_job_N_resize.sh
-        while words := change(nodes_of(job(f"--jobs={target.number}"))):
-            if said is not None:
-                if time.monotonic() > until:
-                    raise _refusal(what, *said.splitlines())
-                time.sleep(1)
-            try:
-                done = run(what, "scontrol", "update", *words, cwd=folder)
-                said = done.stdout + done.stderr
-            except SlurmRefusedError as error:
-                if "try again" not in (said := "\n".join(error.evidence)):
-                    raise
+        done = run(what, "scontrol", "update", *update, cwd=folder)
+    return set(nodes_of(job(f"--jobs={target.number}"))), (done.stdout + done.stderr).splitlines()
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 JOB_FORMAT = (
     "JobID:|,UserID:|,GroupID:|,State:|,NodeList:|,BatchHost:|,Partition:|,QOS:|,Account:|,Reservation:|,"
-    "tres-per-node:|,Feature:"
+    "tres-alloc:|,tres-per-node:|,Feature:"
 )
 NODE_FORMAT = "NodeList:|,PartitionName:|,PriorityTier:|,StateComplete:|,Reason:"
 _UNSET = ("(null)", "N/A", "n/a")
@@ -30,6 +30,8 @@ class SlurmJob:
     qos: str
     account: str
     reservation: str
+    allocated: str
+    """Such as `cpu=8,mem=1.50G,node=2`."""
     gres: str
     features: str
 
@@ -41,10 +43,18 @@ class SlurmJob:
             "qos": self.qos,
             "account": self.account,
             "reservation": self.reservation,
+            "cpus-per-task": self._per_node("cpu"),
+            "mem": self._per_node("mem"),
             "gres": re.sub(r"\bgres[:/]", "", self.gres),
             "constraint": self.features,
         }
         return [f"--{name}={value}" for name, value in options.items() if value]
+
+    def _per_node(self, resource: str) -> int:
+        """The job's average, memory in MiB; 0 if Slurm does not count it."""
+        found = re.findall(r"(?:^|,)(\w+)=(\d{1,15}(?:\.\d+)?)([MGTP]?)", self.allocated)
+        totals = {name: float(number) * 1024 ** "MGTP".index(unit or "M") for name, number, unit in found}
+        return int(totals.get(resource, 0) / max(1, totals.get("node", 1)))
 
 
 @dataclass(frozen=True, slots=True)

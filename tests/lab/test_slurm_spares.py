@@ -81,8 +81,8 @@ def test_before_slurm_notices_and_off_the_batch_host(cluster, slurm):
     eventually("its request is gone", lambda: not requests(slurm), 30)
 
     slurm.run("scancel", str(other))
-    report = engine.ok("recover", "train", "--to", "n4", "--json").json
-    assert slurm.facts(job)["NodeList"] == "n[1,4]", report
+    engine.ok("recover", "train", "--to", "n4")
+    assert "cut its power" in slurm.run("sinfo", "-h", "-n", "n2", "-o", "%E")
     slurm.run("scontrol", "update", "NodeName=n2", "State=DOWN", "Reason=silent")
     engine.ok("migrate", "train", "--from", "n1", "--or-restart", "--drain", "fan", "--max-pause", "60s")
     cluster.wait_steps(3)
@@ -91,11 +91,15 @@ def test_before_slurm_notices_and_off_the_batch_host(cluster, slurm):
     eventually("every process has ended", lambda: not slurm.processes(job))
 
 
-def test_requests_and_refusals(slurm, tmp_path):
-    job = sleeper(slurm, "--nodelist=n1", "--time=60")
-    sleeper(slurm, "--nodelist=n2")
+def test_requests_and_refusals(slurm, tmp_path, monkeypatch):
+    """For an ordinary user's job, which shares its node."""
+    monkeypatch.setenv("SLURM_CONF", public := str(slurm.public_configuration()))
+    nobody = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "env", f"SLURM_CONF={public}")
+    slurm.run(*nobody, "salloc", "--no-shell", "--chdir=/", "--nodelist=n1", "--time=60", "--cpus-per-task=2")
+    job = int(slurm.run("squeue", "-h", "-o", "%i"))
+    sleeper(slurm, "--nodelist=n2", "--cpus-per-task=3")
 
-    def scheduler(seconds=30, owner=""):
+    def scheduler(seconds=30, owner="uid:65534"):
         record = ClusterJob("j", 1, ["n1"], [], "", labels={"slurm.job": str(job)}, owner=owner)
         return scheduler_of(record, Settings(tmp_path, spare_timeout=timedelta(seconds=seconds)))
 
@@ -107,8 +111,9 @@ def test_requests_and_refusals(slurm, tmp_path):
     ours = scheduler()
     assert ours.spares(1, idle=["n2", "n3"], plan_only=True) == ["n3"]
     assert ours.spares(2, idle=["n2", "n3", "n4"]) == ["n3", "n4"]
-    ours.give_back(["n3", "n4"])
-    assert slurm.facts(job)["NodeList"] == "n1"
+    assert slurm.facts(job)["NumCPUs"] == "6"
+    with pytest.raises(SlurmRefusedError, match="DB index"):  # though scontrol exits with 0
+        ours.give_back(["n3", "n4"])
 
     slurm.run("scontrol", "update", "NodeName=n3", "State=DRAIN", "Reason=a | b")
     assert ours.states(["n3", "x"]) == {"n3": NodeState(draining=True, reason="a | b"), "x": NodeState()}
@@ -118,4 +123,4 @@ def test_requests_and_refusals(slurm, tmp_path):
     configuration.write_text(configuration.read_text().replace(",permit_job_expansion", ""))
     slurm.run("scontrol", "reconfigure")
     with pytest.raises(SlurmRefusedError, match="permit_job_expansion"):
-        ours.claim(["n4"])
+        ours.claim(["n2"])

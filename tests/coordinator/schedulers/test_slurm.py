@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.schedulers.slurm_facts import parse_job, parse_node
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 
-JOB = "7|0|0|RUNNING|a,b,c|a|main|(null)|lab|(null)|gres:gpu:8|h100|h200\n"
+JOB = "7|0|0|RUNNING|a,b,c|a|main|(null)|lab|(null)|cpu=12,mem=1.50G,node=3|gres:gpu:8|h100|h200\n"
 NODES = """\
 a|main|5|allocated|none
 b|main|5|allocated|none
@@ -77,7 +77,8 @@ def test_down_is_not_off(tmp_path):
 def test_a_spare_is_like_the_other_nodes():
     options = " ".join(parse_job(JOB).expansion_options())
     assert (
-        options == "--dependency=expand:7 --partition=main --account=lab --gres=gpu:8 --constraint=h100|h200"
+        options == "--dependency=expand:7 --partition=main --account=lab "
+        "--cpus-per-task=4 --mem=512 --gres=gpu:8 --constraint=h100|h200"
     )
 
 
