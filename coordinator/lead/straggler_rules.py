@@ -123,6 +123,8 @@ def _judge_ranks(groups: Sequence[Group]) -> Verdict:
         return unknown(f"too few collectives: it takes {SLICES} of them, over at least {LEAST_SECONDS} s")
     uneven = sorted((split for split in splits if split.share >= _LATE), key=lambda split: -split.share)
     if not uneven:
+        if _compared_with(min(everyone), splits) != everyone:
+            return unknown("too few collectives join all ranks; those that could be compared are equal")
         most = max(split.share for split in splits)
         why = f"the latest ranks cost the others {most:.0%} of the time; {_LATE:.0%} counts as slow"
         return Verdict("none", evidence=[why])
@@ -140,6 +142,17 @@ def _judge_ranks(groups: Sequence[Group]) -> Verdict:
         return Verdict("node", first.node, evidence=evidence)
     has_neighbours = any(rank.node == first.node for rank in everyone - late)
     return Verdict("rank" if has_neighbours else "node", first.node, first.number, evidence=evidence)
+
+
+def _compared_with(rank: Rank, splits: Sequence[_Split]) -> set[Rank]:
+    """Directly or through others. The ranks of a slow node are equal among themselves."""
+    found, before = {rank}, 0
+    while len(found) > before:
+        before = len(found)
+        for split in splits:
+            if not found.isdisjoint(ranks := split.late + split.waiting):
+                found.update(ranks)
+    return found
 
 
 def _best_split(group: Group) -> _Split | None:

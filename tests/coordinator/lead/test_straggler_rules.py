@@ -79,6 +79,11 @@ def test_too_little_is_unknown() -> None:
         assert judge(groups, []).kind == "unknown"
 
 
+def test_equal_ranks_within_each_node_clear_no_node() -> None:
+    pace = slow(4, 5, 6, 7)
+    assert judge(train(MESH, pace)[:2] + train(MESH, pace, steps=5)[2:], []).kind == "unknown"
+
+
 def ring(*slowed: str, nics: int = 2, **changes: float) -> list[Lane]:
     """:param slowed: the senders of the slow lanes."""
     ends = [
