@@ -11,6 +11,7 @@ import pytest
 
 from cw_snapshot.lab import agents, namespaces
 from tests.engine import COMMAND, eventually, losses, steps
+from tests.lab.caches import cached_cluster, slow_store, store_away, take_until_recoverable
 from tests.lab.cluster import EXCHANGE, TRAINING, Cluster
 from tests.lab.faulty import Faulty
 
@@ -168,6 +169,33 @@ def test_the_recovery_itself_dies(engine, make_lab, monkeypatch, undisturbed, ph
     assert cluster.strike("kill", "after", phase, *RECOVER).returncode == -signal.SIGKILL
     eventually("the nodes give up", lambda: not cluster.ranks())
     assert places(recover(cluster)) == ["n1", "n3"]
+    assert cluster.finish() == undisturbed
+
+
+def test_a_death_while_the_upload_hangs(engine, make_lab, undisturbed):
+    cluster = cached_cluster(engine, make_lab)
+    with slow_store(cluster) as store:
+        protected(cluster)
+        store.hold()
+        taking, draft = take_until_recoverable(cluster)
+        store.hold(b"")
+        cluster.lab.kill("n2")
+        report = recover(cluster)
+        assert (report["snapshot"], report["level"], taking.wait() != 0) == (draft, "recoverable", True)
+    assert cluster.finish() == undisturbed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", ["1G", "1M"])
+def test_the_store_is_away(engine, make_lab, undisturbed, size):
+    cluster = cached_cluster(engine, make_lab, size=size)
+    protected(cluster)
+    cluster.lab.kill("n2")
+    with store_away(engine):
+        done = engine.run("recover", "train")
+    assert (done.code == 0) == (size == "1G"), done.err
+    assert has_tree(cluster, "n1")
+    assert recover(cluster)["recovered"] == (size == "1M")
     assert cluster.finish() == undisturbed
 
 
