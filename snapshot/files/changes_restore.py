@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -141,10 +142,19 @@ class RestoredChanges:
     def _begin(self) -> Writer:
         tops = {area: self._opened.enter_context(hold(area, self._root)).fd for area in self._areas.carried}
         if not self._read_mark(_BEGUN):
-            self._begun = self._mark(_BEGUN, 0)
+            self._begun = self._next_tick()
             self._mark(_BEGUN, self._begun)
         self._writer = Writer(self._areas, tops)
         return self._writer
+
+    def _next_tick(self) -> int:
+        """A time later than that of every change so far. The file system's clock advances in steps."""
+        first = now = self._mark(_BEGUN, 0)
+        while first and now == first:
+            time.sleep(0.001)
+            self._mark(_BEGUN, first)  # ext4 ignores a value that stays the same
+            now = self._mark(_BEGUN, 0)
+        return now
 
     def _outside_mounts(self, entries: Mapping[str, Entry]) -> dict[str, Entry]:
         """Drop the folders and deletions that a new mount hides; refuse if it hides more."""
