@@ -6,7 +6,7 @@ import json
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
@@ -221,6 +221,10 @@ class AgentSite(Site):
         if not finished:
             raise failures.of_take(done) from done.raised
         failures.refuse_harm(done, snapshot)
+
+    def keep_down(self, job: str) -> None:
+        with suppress(OSError):
+            self.store.cluster.note(self.job(job), stop_asked=True)
 
     def end_silent(self, job: str, done: Conducted) -> list[str]:
         silent = {

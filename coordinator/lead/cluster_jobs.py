@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 
@@ -321,8 +321,7 @@ def start(
                 ask_all({t: partial(clients[nodes[t]].end, request.job, t, timedelta()) for t in started})
                 raise
             if request.lease:
-                record = replace(record, lease=request.lease.total_seconds())
-                jobs.save(record)
+                record = jobs.note(record, lease=request.lease.total_seconds())
     return record
 
 

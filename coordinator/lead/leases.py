@@ -117,7 +117,7 @@ def arm(jobs: ClusterJobs, job: ClusterJob, cluster: Cluster, term: timedelta) -
                 raise BusyError(job=job.id)
             lease = _own(job, _read(panel)) or begin(panel, job, term)
             _guard(panel, lease, job, new=False)
-            jobs.save(replace(job, lease=lease.term))
+            jobs.note(job, lease=lease.term)
 
 
 def check(cluster: Cluster, term: timedelta) -> None:

@@ -34,6 +34,8 @@ class TakeRequest:
     """It may use GPUs."""
     fault: Fault | None = None
     """Test switch."""
+    restart: bool = False
+    """It is stopped only to be restored at once, so a recovery may bring it back."""
 
     def order(self, tree: int = 0, *, plan_only: bool = False) -> TakeOrder:
         """One tree's share."""

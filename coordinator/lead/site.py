@@ -182,6 +182,10 @@ class Site(ABC):
         :param snapshot: the one that was committed, or empty.
         """
 
+    def keep_down(self, job: str) -> None:
+        """After `take --stop`: record that no recovery may bring the job back."""
+        return
+
     def end_silent(self, job: str, done: Conducted) -> list[str]:
         """After `take --stop`: kill trees that did not confirm their end. Returns notes on those left."""
         return []

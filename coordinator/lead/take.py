@@ -127,6 +127,8 @@ def _take(request: TakeRequest, site: Site, repository: Repository, report: Take
     if request.stop:
         if found := obstacles(report.findings):
             raise NotEndedError(evidence=[*found, f"the snapshot {report.snapshot} is durable"])
+        if not request.restart:
+            site.keep_down(request.job)
         left = site.end_silent(request.job, done)
         report.notes += left
         report.stopped_job = not left

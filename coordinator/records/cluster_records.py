@@ -43,7 +43,7 @@ class ClusterJob:
     lease: float = 0
     """The term of its lease in seconds; 0 if it has none (docs/internals/leases.md)."""
     stop_asked: bool = False
-    """`stop` has begun, so the job must not be recovered."""
+    """`stop` has begun, or `take --stop` has ended it, so the job must not be recovered."""
     leaving: list[str] = field(default_factory=list)
     """It is being stopped only to be restored away from these nodes."""
 
@@ -144,8 +144,8 @@ class ClusterJobs:
         )
 
     def note_verdict(self, move: OpenMove, verdict: str) -> None:
-        if verdict == "went" and self.open_move(move.job):
-            self.save(move.job_after)
+        if verdict == "went" and self.open_move(move.job) and (now := self.find(move.job)):
+            self.save(replace(move.job_after, stop_asked=now.stop_asked))
         self.begin_move(replace(move, verdict=verdict))
 
     def close_move(self, job: str) -> None:

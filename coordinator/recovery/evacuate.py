@@ -58,7 +58,7 @@ def evacuate(request: MoveRequest, how: Evacuation, site: AgentSite, progress: P
                 raise
             notes += [f"not moved alive: {line}" for line in error.evidence or [error.message]]
             with jobs.returning(job.id):
-                saving = TakeRequest(job.id, stop=True, force=request.force, gpu=how.gpu)
+                saving = TakeRequest(job.id, stop=True, force=request.force, gpu=how.gpu, restart=True)
                 report = _restart(saving, spares, site, progress)
     report.notes += notes
     return report

@@ -101,6 +101,7 @@ class Recovery:
         self._request, self._settings, self._cluster, self._progress = request, settings, cluster, progress
         self._job, self._store = request.job, JobRecords(settings.state_dir)
         self._jobs = self._store.cluster
+        self._known = self._jobs.find(self._job)
         self._coroner = Coroner(self._job, self._jobs, cluster, settings, request.assume_dead, tell)
         self._report = RecoverReport(request.job)
         self._died = self._lapped = time.time()
@@ -169,6 +170,7 @@ class Recovery:
                 commit, restored = commits[0], None
                 if not plan_only:
                     self._end_everywhere(found)
+                    self._forget_old_stop(found)
                     commit, restored = self._restore_any(found, commits, nodes, offered.repository)
                     self._note_running(restored)
         report.snapshot, report.level = commit.snapshot, levels[commit.snapshot]
@@ -238,6 +240,13 @@ class Recovery:
         return range(len(nodes)) if strangers else found.loss.trees
 
     # -- beginning the new one ----------------------------------------------------------
+
+    def _forget_old_stop(self, found: Inquest) -> None:
+        """We have stopped an earlier incarnation, and another machine has begun this one since."""
+        if self._known and self._known.stop_asked:
+            with self._jobs.alone(self._job):
+                if self._jobs.find(self._job) == self._known:
+                    self._jobs.save(found.loss.job)
 
     def _restore_any(
         self, found: Inquest, commits: Sequence[Commit], nodes: Sequence[str], repository: Repository

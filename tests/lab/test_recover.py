@@ -72,6 +72,7 @@ def test_one_death_after_another(engine, make_lab, undisturbed):
     assert places(recover(cluster)) == ["n1", "n3"]
     assert engine.store.cluster.find("train").labels == {"team": "a"}
     assert cluster.finish() == undisturbed
+    engine.ok("wait", "train")
     cluster.lab.kill("n3")
     assert "needs no recovery" in engine.ok("recover", "train").out
 
@@ -88,6 +89,20 @@ def test_silence_is_not_death(engine, make_lab):
     cluster.lab.kill("n3")
     assert engine.run("stop", "train", "--grace", "0s", "--assume-dead", "n3").code == 0
     assert not engine.ok("recover", "train", "--json").json["recovered"]
+
+
+def test_a_stop_holds_for_its_incarnation_only(engine, make_lab):
+    cluster = Cluster(engine, make_lab(nodes=4, nics=1), ())
+    engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", "--", "sleep", "1000")
+    snapshot = cluster.take("--stop", *PATIENT)["snapshot"]
+    cluster.lab.kill("n2")  # as after a preemption
+    assert not engine.ok("recover", "train", "--json").json["recovered"]
+
+    stopped = engine.store.cluster.find("train")
+    cluster.restore(snapshot, "n1,n3", "--assume-dead", "n2")
+    engine.store.cluster.save(stopped)  # as if another machine had restored it
+    cluster.lab.kill("n3")
+    assert engine.ok("recover", "train", "--json").json["recovered"]
 
 
 def test_a_cut_that_heals_leaves_one_copy(engine, make_lab, undisturbed):

@@ -1,0 +1,14 @@
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs, OpenMove
+
+
+def test_a_move_keeps_a_stop_that_began_meanwhile(tmp_path):
+    jobs, job = ClusterJobs(tmp_path), ClusterJob("job", 0, ["a"], [], "2001")
+    jobs.save(job)
+    jobs.begin_move(move := OpenMove("move", "job", "a", ["a", "b"], asdict(replace(job, nodes=["b"]))))
+    jobs.note(job, stop_asked=True)
+    jobs.note_verdict(move, "went")
+    assert jobs.find("job") == replace(job, nodes=["b"], stop_asked=True)
