@@ -37,7 +37,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.orders import to_wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
 from cw_snapshot.coordinator.protocol.wire.service import NCCL_PROTOCOL
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords, run_of
 from cw_snapshot.coordinator.records.jobs import JobNotFoundError, JobNotRunningError, now_text
 from cw_snapshot.coordinator.records.operation_records import last_durable
 from cw_snapshot.coordinator.records.operations import new_name
@@ -336,6 +336,7 @@ class AgentSite(Site):
             user=before.get("user", ""),
             labels=labels_here(before.get("labels", {}), os.environ),
             restored_from=commit.snapshot,
+            first_started=run_of(before),
             former_addresses=landing.placement.former,
             redirects=landing.placement.redirects,
             ends=allocation_end(os.environ),

@@ -5,6 +5,7 @@ Light to import: every command about a job checks whether it is one of these.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -47,10 +48,18 @@ class ClusterJob:
     leaving: list[str] = field(default_factory=list)
     """It is being stopped only to be restored away from these nodes."""
 
+    first_started: str = ""
+    """Of a restored job: `started` of the incarnation that `run` began. Empty if unknown."""
+
     @property
     def may_run_on(self) -> list[str]:
         """Nodes that must be asked before another incarnation begins."""
         return [] if self.stopped else self.nodes
+
+
+def run_of(record: Mapping[str, Any]) -> str:
+    """What the incarnations of one `run` have in common, from a job's record; empty if unknown."""
+    return str(record.get("first_started" if record.get("restored_from") else "started", ""))
 
 
 @dataclass(frozen=True, slots=True)

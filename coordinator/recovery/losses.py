@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING
 
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob, run_of
 from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
 
 if TYPE_CHECKING:
@@ -125,9 +125,11 @@ def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
     while True:
         found += [commit for commit in left if _identity(commit) == identity]
         left = [commit for commit in left if commit.incarnation < identity[0]]
+        if job.first_started and all(commit.snapshot != origin for commit in left):
+            left = [c for c in left if run_of(c.summary.get("cluster_job") or {}) == job.first_started]
         if not (origin and left):
             return found
-        # If its origin is gone, the newest of an earlier incarnation is the best guess.
+        # If its origin is gone, the newest of an earlier incarnation of this run is the best guess.
         left = left[next((at for at, commit in enumerate(left) if commit.snapshot == origin), 0) :]
         identity, origin = _identity(left[0]), _taken(left[0], "restored_from")
 

@@ -100,6 +100,7 @@ def test_a_stop_holds_for_its_incarnation_only(engine, make_lab):
 
     stopped = engine.store.cluster.find("train")
     cluster.restore(snapshot, "n1,n3", "--assume-dead", "n2")
+    assert engine.store.cluster.find("train").first_started == stopped.started
     engine.store.cluster.save(stopped)  # as if another machine had restored it
     cluster.lab.kill("n3")
     assert engine.ok("recover", "train", "--json").json["recovered"]

@@ -80,6 +80,13 @@ def test_only_this_runs_past_can_bring_it_back():
     assert lineage(JOB, [earlier_run]) == []
 
 
+def test_a_lost_origin_does_not_lead_into_an_earlier_run():
+    earlier_run, first = commit(0, replace(JOB, incarnation=0, started="2000")), commit(1, JOB)
+    now = replace(JOB, incarnation=2, started="2002", restored_from="gone", first_started=JOB.started)
+    assert lineage(now, [earlier_run]) == []
+    assert lineage(now, [first, earlier_run]) == [first]
+
+
 def test_steps_as_frameworks_print_them():
     output = (
         b"step: 7 loss 1\n iteration       8/  100 |\r{'global_step': 9}\nmax_steps 5\nstep_time 3\nstep 1"
