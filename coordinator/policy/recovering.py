@@ -14,7 +14,17 @@ from cw_snapshot.coordinator.records.cluster_records import ClusterJob
 from cw_snapshot.errors import CwError
 
 _WHY = "node loss"
-_UNTOUCHED = ("death-unproven", "no-spare", "no-spares", "slurm-refused", "nothing-to-recover-from")
+_UNTOUCHED = (
+    "death-unproven",
+    "no-spare",
+    "no-spares",
+    "slurm-refused",
+    "nothing-to-recover-from",
+    "no-majority",
+    "store",
+    "store-unreachable",
+    "repository-not-found",
+)
 """Refusals that time can mend. They cost no try."""
 # In seconds:
 _ARM = 60.0

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.lead.cluster import Cluster, answers_of, ask_all
 from cw_snapshot.coordinator.lead.containers import check_targets
 from cw_snapshot.coordinator.lead.move_plan import NoSpareError
 from cw_snapshot.coordinator.lead.move_verdict import settle
-from cw_snapshot.coordinator.lead.recoverable import sources
+from cw_snapshot.coordinator.lead.recoverable import Sources, sources
 from cw_snapshot.coordinator.lead.reports import RestoreReport
 from cw_snapshot.coordinator.lead.requests import RestoreRequest
 from cw_snapshot.coordinator.lead.restore import restore
@@ -41,6 +41,7 @@ from cw_snapshot.storage.repository import Repository
 
 _MOST_SNAPSHOTS = 3
 """If as many fail, the nodes are more likely at fault."""
+_FOR_STORE = timedelta(minutes=2)
 
 
 class NothingToRecoverFromError(CwError):
@@ -157,7 +158,7 @@ class Recovery:
             return None
         report.lost_nodes, report.proofs = found.loss.nodes or found.loss.suspects, found.proofs
         exchange = Exchange(job, self._jobs, scheduler_of(job, self._settings), report.notes, plan_only)
-        with sources(self._settings, self._cluster, job.id, found.census.awake) as offered:
+        with self._sources(found) as offered:
             report.notes += offered.notes
             levels = {one.commit.snapshot: one.level for one in offered.snapshots}
             commits = self._choose(found, [one.commit for one in offered.snapshots])
@@ -176,6 +177,18 @@ class Recovery:
         report.snapshot, report.level = commit.snapshot, levels[commit.snapshot]
         report.redone_seconds = round(max(0.0, self._died - self._work_kept_until(found, commit)), 1)
         return restored
+
+    @contextmanager
+    def _sources(self, found: Inquest) -> Iterator[Sources]:
+        """A slow store is worth the wait if what the caches have is of no use to this run."""
+        ask = partial(sources, self._settings, self._cluster, self._job, found.census.awake)
+        with ask() as offered:
+            commits = [one.commit for one in offered.snapshots]
+            if not offered.notes or lineage(found.loss.job, commits):
+                yield offered
+                return
+        with ask(_FOR_STORE) as offered:
+            yield offered
 
     def _choose(self, found: Inquest, offered: Sequence[Commit]) -> list[Commit]:
         commits, notes = lineage(found.loss.job, offered)[:_MOST_SNAPSHOTS], self._report.notes

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import subprocess
+import time
 
 import pytest
 
@@ -227,6 +228,21 @@ def test_a_rollback_past_a_damaged_snapshot_says_so(engine, make_lab, undisturbe
     assert (report["snapshot"], newer in " ".join(report["notes"])) == (older, True)
     assert cluster.finish() == undisturbed
     assert waiting.wait(60) == 0
+
+
+@pytest.mark.slow
+def test_a_slow_store_is_awaited_if_the_cached_snapshot_was_abandoned(engine, make_lab):
+    cluster = cached_cluster(engine, make_lab)
+    with slow_store(cluster) as store:
+        engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", "--", "sleep", "1000")
+        older = cluster.take(*PATIENT)["snapshot"]
+        cluster.take(*PATIENT)
+        cluster.kill()
+        eventually("it is gone", lambda: not has_tree(cluster, "n1") and not has_tree(cluster, "n2"))
+        cluster.restore(older, "n1,n2")
+        cluster.lab.kill("n2")
+        store.before = lambda _: time.sleep(2)
+        assert engine.ok("recover", "train", "--plan", "--json").json["snapshot"] == older
 
 
 def test_a_job_that_cannot_move_alive_is_restarted(engine, make_lab, undisturbed):

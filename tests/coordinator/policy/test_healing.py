@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.policy.reading import PolicyFileError
 from cw_snapshot.coordinator.policy.remedies import Chart
 from cw_snapshot.coordinator.policy.symptoms import of_command
 from cw_snapshot.coordinator.state import make_private
+from cw_snapshot.storage.errors import RepositoryNotFoundError, StoreError, StoreUnreachableError
 from tests.coordinator.policy.ward import Ward, rules_with
 
 STEP = st.tuples(
@@ -133,6 +134,15 @@ def test_waiting_for_proof_costs_no_try(ward: Ward) -> None:
         ward.result = result
         ward.wait(1000, times=5)
     assert ward.events() == ["death-unproven", "healed"]
+
+
+@pytest.mark.parametrize("error", [StoreError, StoreUnreachableError, RepositoryNotFoundError])
+def test_waiting_for_the_store_costs_no_try(ward: Ward, error: Any) -> None:
+    ward.dead, code = {"b"}, error(store="s", what="away").code
+    for result in (code, "ok"):
+        ward.result = result
+        ward.wait(times=5)
+    assert ward.events() == [code, "healed"]
 
 
 @pytest.mark.parametrize("past", ["never seen", "ended", "unwatched for long"])
