@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import fields
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
 T = TypeVar("T", bound="DataclassInstance")
+_LOOKS, _LOOK_SECONDS = 200, 0.01
 
 
 class BusyError(CwError):
@@ -142,6 +144,18 @@ def _holder(fd: int) -> list[str]:
     return []
 
 
+def _lock(fd: int) -> None:
+    """Waits only for shared holders, which just look whether the lock is held (`presence.is_held`)."""
+    for _ in range(_LOOKS):
+        with suppress(BlockingIOError):
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        fcntl.flock(fd, fcntl.LOCK_UN)
+        time.sleep(_LOOK_SECONDS)
+    raise BlockingIOError
+
+
 @contextmanager
 def exclusive(path: Path, job: str) -> Iterator[None]:
     """Hold a job's lock; fails immediately if it is already held."""
@@ -149,7 +163,7 @@ def exclusive(path: Path, job: str) -> Iterator[None]:
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _lock(fd)
         except BlockingIOError as error:
             raise BusyError(job=job, evidence=_holder(fd)) from error
         yield

@@ -109,7 +109,7 @@ class ClusterJobs:
         return exclusive(self._folder / f"{check_identity('job id', job)}.returning", job)
 
     def is_busy(self, job: str) -> bool:
-        """Whether somebody holds :meth:`alone`. Asking holds it for an instant, so ask rarely."""
+        """Whether somebody holds :meth:`alone`."""
         return bool(is_held(self._folder / f"{job}.lock"))
 
     def is_changing(self, job: str) -> bool:

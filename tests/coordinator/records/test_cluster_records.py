@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import fcntl
 from dataclasses import asdict, replace
 
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs, OpenMove
@@ -12,3 +13,14 @@ def test_a_move_keeps_a_stop_that_began_meanwhile(tmp_path):
     jobs.note(job, stop_asked=True)
     jobs.note_verdict(move, "went")
     assert jobs.find("job") == replace(job, nodes=["b"], stop_asked=True)
+
+
+def test_a_look_at_the_lock_refuses_nobody(tmp_path, monkeypatch):
+    jobs = ClusterJobs(tmp_path)
+    with jobs.alone("job"):
+        pass
+    with (tmp_path / "cluster-jobs/job.lock").open() as looking:
+        fcntl.flock(looking, fcntl.LOCK_SH)
+        monkeypatch.setattr("time.sleep", lambda _: looking.close())
+        with jobs.alone("job"):
+            assert jobs.is_busy("job")
