@@ -11,6 +11,7 @@ from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
 
+from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.allocation import allocation_end, labels_here
 from cw_snapshot.coordinator.cache.repository import CachedRepository
 from cw_snapshot.coordinator.lead import failures, leases
@@ -374,6 +375,8 @@ def _lease_term(request: RestoreRequest, commit: Commit, known: ClusterJob | Non
         raise ContainerLeaseError(job=commit.job)
     if request.into or request.lease is not None:
         return request.lease or timedelta()
+    if acting.ordinary_user() is not None:  # witnesses answer only root
+        return timedelta()
     taken = commit.summary.get("cluster_job") or {}
     is_current = known and known.incarnation >= commit.incarnation
     return timedelta(seconds=known.lease if known and is_current else taken.get("lease", 0))
