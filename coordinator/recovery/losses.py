@@ -125,13 +125,19 @@ def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
     while True:
         found += [commit for commit in left if _identity(commit) == identity]
         left = [commit for commit in left if commit.incarnation < identity[0]]
-        if job.first_started and all(commit.snapshot != origin for commit in left):
-            left = [c for c in left if run_of(c.summary.get("cluster_job") or {}) == job.first_started]
+        if all(commit.snapshot != origin for commit in left):
+            left = [commit for commit in left if _may_precede(commit, origin, job.first_started)]
         if not (origin and left):
             return found
-        # If its origin is gone, the newest of an earlier incarnation of this run is the best guess.
+        # If its origin is gone, the newest before it is the best guess.
         left = left[next((at for at, commit in enumerate(left) if commit.snapshot == origin), 0) :]
         identity, origin = _identity(left[0]), _taken(left[0], "restored_from")
+
+
+def _may_precede(commit: Commit, origin: str, run: str) -> bool:
+    """`before` has only the nearest predecessors, so the times in the ids count too."""
+    later = origin in commit.before or commit.snapshot.partition("-")[0] > origin.partition("-")[0]
+    return not later and run in ("", run_of(commit.summary.get("cluster_job") or {}))
 
 
 def _identity(commit: Commit) -> tuple[int, str]:

@@ -87,6 +87,16 @@ def test_a_lost_origin_does_not_lead_into_an_earlier_run():
     assert lineage(now, [first, earlier_run]) == [first]
 
 
+def test_a_lost_origin_does_not_lead_to_what_was_abandoned():
+    first, origin = commit(1, JOB), commit(2, JOB).snapshot
+    abandoned = [
+        replace(first, snapshot="20270101T000000Z-00000000"),
+        replace(commit(3, JOB), before=(origin,)),
+    ]
+    now = replace(JOB, incarnation=2, started="2002", restored_from=origin)
+    assert lineage(now, [*abandoned, first]) == [first]
+
+
 def test_steps_as_frameworks_print_them():
     output = (
         b"step: 7 loss 1\n iteration       8/  100 |\r{'global_step': 9}\nmax_steps 5\nstep_time 3\nstep 1"
