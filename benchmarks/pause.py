@@ -193,9 +193,10 @@ def add_container_rows(report: Report, program: Path, rounds: int) -> None:
 def main() -> int:
     parser = options_of(__doc__ or "")
     parser.add_argument("--containers", action="store_true", help="only the rows about containers")
+    parser.add_argument("--rounds", type=int, help="for each row (7)")
     options = parser.parse_args()
     report = Report("pause")
-    rounds = 2 if options.quick else 7
+    rounds = options.rounds or (2 if options.quick else 7)
     sizes = SIZES_GIB[:2] if options.quick else SIZES_GIB
     with tempfile.TemporaryDirectory() as folder:
         program = compile_c([Path("benchmarks/jobs/writer.c")], Path(folder) / "writer", "-O2", "-lpthread")

@@ -29,6 +29,7 @@ def after_a_death(e: Engine, lab: Lab, *, by_hand: bool) -> dict[str, Any]:
     spare = {"n2": "n3", "n3": "n2"}[dead]
     step_times(out, 3)
     e.ok("take", "ddp", "--max-pause", "60s")
+    os.sync()  # or the disk would still be busy with the caches of all nodes
     lab.kill(dead)
     time.sleep(STUCK_SECONDS)  # the survivor finishes what it can
 
