@@ -19,10 +19,12 @@ union message {
 	char bytes[8192];
 };
 
+enum action { COUNT, DESTROY, DESTROY_ORPHANS };
+
 struct search {
 	const char *table;
 	unsigned states;
-	int destroy;
+	enum action action;
 	int list, diag, filter; /* netlink sockets */
 };
 
@@ -89,22 +91,22 @@ static int search_family(const struct search *search, unsigned char family)
 			const struct inet_diag_msg *sock = NLMSG_DATA(head);
 			if (head->nlmsg_type != SOCK_DIAG_BY_FAMILY)
 				return found;
-			if (!is_listed(search, sock))
+			if ((search->action == DESTROY_ORPHANS && sock->idiag_inode) || !is_listed(search, sock))
 				continue;
 			found++;
 			wanted.id = sock->id;
-			if (search->destroy)
+			if (search->action != COUNT)
 				request(search->diag, SOCK_DESTROY, 0, wanted);
 		}
 	return found;
 }
 
-static int search_all(const char *table, unsigned states, int destroy)
+static int search_all(const char *table, unsigned states, enum action action)
 {
 	struct search search = {
 		.table = table,
 		.states = states,
-		.destroy = destroy,
+		.action = action,
 		.list = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETLINK_SOCK_DIAG),
 		.diag = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETLINK_SOCK_DIAG),
 		.filter = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETLINK_NETFILTER),
@@ -117,14 +119,26 @@ static int search_all(const char *table, unsigned states, int destroy)
 	return found;
 }
 
-void cw_connections_end(const char *table)
+static void destroy_all(const char *table, unsigned states, enum action action)
 {
 	/* A listing may skip sockets when others vanish under it. */
-	for (int round = 0; round < 8 && search_all(table, 0xfff & ~(1u << TCP_LISTEN | 1u << TCP_CLOSE), 1); round++)
+	for (int round = 0; round < 8 && search_all(table, states, action); round++)
 		;
+}
+
+void cw_connections_end(const char *table)
+{
+	destroy_all(table, 0xfff & ~(1u << TCP_LISTEN | 1u << TCP_CLOSE), DESTROY);
+}
+
+enum { CLOSING = 1u << TCP_FIN_WAIT1 | 1u << TCP_CLOSING | 1u << TCP_LAST_ACK };
+
+void cw_connections_end_orphans(const char *table)
+{
+	destroy_all(table, CLOSING | 1u << TCP_FIN_WAIT2, DESTROY_ORPHANS);
 }
 
 int cw_connections_closing(const char *table)
 {
-	return search_all(table, 1u << TCP_FIN_WAIT1 | 1u << TCP_CLOSING | 1u << TCP_LAST_ACK, 0);
+	return search_all(table, CLOSING, COUNT);
 }

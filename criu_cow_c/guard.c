@@ -3,6 +3,7 @@
  *   cw-guard --log FILE FOLDER    watch; started before the first SIGSTOP
  *   cw-guard --now FOLDER         the process has died, or criu has: repair now
  *   cw-guard --silence TABLE PID...  end the connections that a move has locked, without a packet
+ *   cw-guard --orphans TABLE      end those of a lock that a dead job has left behind
  *
  * FOLDER is the work folder of a take or restore. Its file `guard` records the operation's state
  * (docs/internals/guard.md). The operation removes the folder when it finishes, that file last. The guard
@@ -298,14 +299,6 @@ static int repair_restore(struct cw_plan *plan)
 	return OK;
 }
 
-static int silence(const char *table, char **pids)
-{
-	for (; *pids; pids++)
-		cw_set_tcp_repair(&(struct cw_pids){ .pid = &(pid_t){ atoi(*pids) }, .count = 1 });
-	cw_connections_end(table);
-	return OK;
-}
-
 static int put_right(const char *folder, struct cw_plan *plan)
 {
 	char path[PATH_MAX];
@@ -375,8 +368,16 @@ int main(int argc, char **argv)
 	struct cw_plan plan = CW_PLAN_NONE;
 	int now = argc == 3 && !strcmp(argv[1], "--now");
 
-	if (argc >= 3 && !strcmp(argv[1], "--silence"))
-		return silence(argv[2], argv + 3);
+	if (argc >= 3 && !strcmp(argv[1], "--silence")) {
+		for (char **pid = argv + 3; *pid; pid++)
+			cw_set_tcp_repair(&(struct cw_pids){ .pid = &(pid_t){ atoi(*pid) }, .count = 1 });
+		cw_connections_end(argv[2]);
+		return OK;
+	}
+	if (argc == 3 && !strcmp(argv[1], "--orphans")) {
+		cw_connections_end_orphans(argv[2]);
+		return OK;
+	}
 	if (!now && (argc != 4 || strcmp(argv[1], "--log"))) {
 		fprintf(stderr, "usage: cw-guard --now FOLDER | --log FILE FOLDER\n");
 		return FAILED;

@@ -293,7 +293,7 @@ class Runner:
                 story.schedule = schedule
                 self._save(name, now)
         for name in sorted(before - after):
-            self.around.tell(f"{name}: no longer protected; it has ended, or no policy selects it")
+            self.around.tell(f"{name}: no longer protected; it is down, or no policy selects it")
         used = {job for table in self._tables.values() for job in (*table.jobs, *table.running)}
         self._memories = {job: memory for job, memory in self._memories.items() if job in used}
 

@@ -102,8 +102,8 @@ def rules(name: str, locked: Iterable[Connection]) -> str:
 
 
 def lock(folder: Path) -> None:
-    """Lock a skeleton's connections in our network namespace, and clear any tracked redirection between the
-    same endpoints.
+    """Lock a skeleton's connections in our network namespace, and clear any orphaned socket or tracked
+    redirection between the same endpoints.
 
     :raises NetworkLockFailedError: they are not locked.
     """
@@ -111,7 +111,10 @@ def lock(folder: Path) -> None:
     locked = list(connections(folder))
     if not locked:
         return
-    _apply(rules(table_name(images.run_id(folder)), locked))
+    _apply(rules(table := table_name(images.run_id(folder)), locked))
+    # A killed job's sockets keep their endpoints for minutes if their peer was cut off. Without
+    # CONFIG_INET_DIAG_DESTROY they stay, and criu reports it.
+    subprocess.run([program("cw-guard"), "--orphans", table], stdin=subprocess.DEVNULL, check=False)
     # Only after locking, so that no packet gets them tracked again.
     try:
         conntrack.forget((c.local, c.local_port, c.remote, c.remote_port) for c in locked)

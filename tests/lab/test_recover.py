@@ -78,6 +78,19 @@ def test_one_death_after_another(engine, make_lab, undisturbed):
     assert "needs no recovery" in engine.ok("recover", "train").out
 
 
+def test_sockets_that_still_wait_for_a_dead_peer_give_way(engine, make_lab, undisturbed):
+    cluster = Cluster(engine, make_lab(nodes=2, nics=1), EXCHANGE)
+    protected(cluster)
+    nft = [*namespaces.entering(cluster.lab.node("n1").namespace), "nft"]
+    namespaces.run(
+        [*nft, "table inet cut { chain in { type filter hook input priority 0; iifname eth0 drop; }; }"]
+    )
+    cluster.kill()
+    engine.ok("recover", "train")
+    namespaces.run([*nft, "delete table inet cut"])
+    assert cluster.finish() == undisturbed
+
+
 def test_silence_is_not_death(engine, make_lab):
     cluster = Cluster(engine, make_lab(nodes=3, nics=1), EXCHANGE)
     protected(cluster)
