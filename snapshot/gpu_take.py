@@ -41,6 +41,7 @@ from cw_snapshot.snapshot.guard import refuse_overlap
 from cw_snapshot.snapshot.phases import PauseTimes, gpu_copy
 from cw_snapshot.snapshot.preflight import gpu_findings
 from cw_snapshot.snapshot.preflight import rules as preflight
+from cw_snapshot.snapshot.preflight.surroundings import FROZEN_CODE
 from cw_snapshot.snapshot.take import NodeTake
 from cw_snapshot.snapshot.work_folder import entry_lock
 
@@ -93,6 +94,8 @@ class GpuNodeTake(NodeTake):
         with entry_lock():
             refuse_overlap(self.tree)  # its threads are held, and the driver may hang when it is asked
         found = [finding for finding in super().preflight(job) if finding.code != preflight.GPU_CODE]
+        if any(finding.code == FROZEN_CODE for finding in found):
+            return found  # the helper that finds the job's GPUs would freeze too
         facts = forks.settled(self.tree)
         self._rdma = rdma.in_use((path for one in facts for path in one.files), self._root_dir)
         if users := CudaBackend.find(facts):

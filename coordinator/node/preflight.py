@@ -5,9 +5,12 @@ from __future__ import annotations
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, refusals, together
 
-_NEVER_FORCED = {"own-tree", "not-a-job", "container", "namespace-init", "no-such-address", "nccl-feature"}
+_NEVER_FORCED = {
+    *("own-tree", "not-a-job", "container", "namespace-init", "no-such-address", "nccl-feature"),
+    "frozen-cgroup",
+}
 """Refusals of preflight: such a take would stop this command itself or the machine, run a container's
-programs as root, or make a snapshot that can't be restored."""
+programs as root, make a snapshot that can't be restored, or wait for tasks that can't run."""
 
 
 class MoveRefusedError(CwError):

@@ -17,11 +17,18 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import freezer, procfs
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 
 _POLL = 0.0001
 """Seconds between polls of a task that is about to stop; it takes tens of microseconds."""
+
+_CAUSES = {
+    "D": " (it waits in the kernel: a disk, a driver or a vfork)",
+    "R": " (it gets no CPU, is in a long system call, or somebody sends it SIGCONT)",
+    "S": " (it sleeps: somebody sends it SIGCONT, or has frozen a cgroup that we can't see)",
+}
+"""Why a thread that got SIGSTOP may still be in a state."""
 
 SHADOW_COMM = "cw-shadow"
 """Name of a shadow in /proc/PID/comm, set by the shadow maker."""
@@ -39,8 +46,8 @@ class TreeGoneError(CwError):
 class StopTimeoutError(CwError):
     """The job's tasks did not stop within {limit_ms:.0f} ms on any try; the job was resumed at once.
 
-    Fix: these tasks were busy in the kernel (state D: disk or vfork) or are being continued by somebody else;
-    try again, or inspect them with `ps -o pid,stat,wchan`.
+    Fix: remove the cause that is named for each thread, and try again; `ps -L -o tid,stat,wchan PID` shows
+    where it waits.
     """
 
     exit_code = ExitCode.ABORTED
@@ -172,10 +179,10 @@ class _Stopping:
         left = {m.pid: _threads(m.pid) for m in waiting}
         while waiting := [m for m in waiting if not _all_stopped(m.pid, left[m.pid])]:
             if time.monotonic() > self._deadline:
-                raise StopTimeoutError(
-                    limit_ms=self._limit.total_seconds() * 1e3,
-                    evidence=[_describe_states(m.pid) for m in waiting],
-                )
+                frozen = list(freezer.frozen_groups([m.pid for m in waiting]))
+                evidence = [_describe_states(m.pid, explain=not frozen) for m in waiting]
+                evidence += [f"the cgroup {g.folder} is frozen; `{g.thaw}` thaws it" for g in frozen]
+                raise StopTimeoutError(limit_ms=self._limit.total_seconds() * 1e3, evidence=evidence)
             time.sleep(_POLL)
 
     def _hide_stop_from(self, parent: int) -> None:
@@ -193,12 +200,16 @@ class _Stopping:
                 os.kill(parent, signal.SIGCHLD)
 
 
-def _describe_states(pid: int) -> str:
+def _describe_states(pid: int, *, explain: bool) -> str:
     try:
         stat, states = procfs.read_stat(pid), procfs.thread_states(pid)
     except ProcessGoneError:
         return f"pid {pid} has ended"
-    running = [f"thread {tid} is {state}" for tid, state in states.items() if state not in "TtZX"]
+    running = [
+        f"thread {tid} is {state}{_CAUSES.get(state, '') if explain else ''}"
+        for tid, state in states.items()
+        if state not in "TtZX"
+    ]
     return f"pid {pid} ({stat.comm}): {', '.join(running) or 'now stopped'}"
 
 

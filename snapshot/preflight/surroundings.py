@@ -9,11 +9,13 @@ from dataclasses import replace
 
 from cw_snapshot.snapshot import containers, platform_facts
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import freezer, procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Member, Tree
 from cw_snapshot.snapshot.preflight import container_findings
+
+FROZEN_CODE = "frozen-cgroup"
 
 _NAMESPACES = {
     "mnt": "mount",
@@ -41,6 +43,7 @@ def findings(tree: Tree, *, contained: bool = False) -> Iterator[Finding]:
     :param contained: the tree is in a container, and we are outside.
     """
     gone = (ProcessGoneError, PermissionError, FileNotFoundError, ProcessLookupError)
+    yield from _about_freezers(tree)
     yield from _about_seccomp(tree)
     with suppress(*gone):
         if contained and (obstacles := container_findings.obstacles(tree.root.pid)):
@@ -86,6 +89,17 @@ def _about_namespaces(member: Member, root: dict[str, int]) -> Iterator[Finding]
             "a process of the job has a root folder of its own",
             f"{_who(member.pid)} root -> {folder}",
             "start the job without chroot",
+        )
+
+
+def _about_freezers(tree: Tree) -> Iterator[Finding]:
+    for group in freezer.frozen_groups([member.pid for member in tree.living]):
+        yield _refuse(
+            FROZEN_CODE,
+            "the job's cgroup is frozen, so its tasks can't be stopped, even with `--force`",
+            str(group.folder),
+            "thaw it with the tool that froze it (`systemctl thaw`, `podman unpause`, `docker unpause`, "
+            f"`scontrol resume`), or with `{group.thaw}`",
         )
 
 

@@ -1,0 +1,40 @@
+"""Control groups that somebody has frozen: `systemctl freeze`, `docker pause`, `scontrol suspend`.
+
+A frozen task takes no signal, so it can't be stopped. /proc shows it as S (version 2) or D (version 1).
+Sources: Documentation/admin-guide/cgroup-v2.rst and cgroup-v1/freezer-subsystem.rst.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.snapshot.kernel import cgroups
+
+_SWITCHES = (
+    ("freezer", "freezer.self_freezing", "freezer.state", "THAWED"),
+    ("", "cgroup.freeze", "cgroup.freeze", "0"),
+)
+"""Controller, the file that is 1 in the group that was told to freeze, and what to write where to thaw it.
+A machine may have both versions."""
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenGroup:
+    """A group that was told to freeze, with all groups below it."""
+
+    folder: Path
+    thaw: str
+    """The shell command that thaws it."""
+
+
+def frozen_groups(pids: Collection[int]) -> Iterator[FrozenGroup]:
+    """The groups of some processes, and their ancestors, that keep them frozen."""
+    for controller, asked, switch, word in _SWITCHES:
+        for folder in cgroups.folders(pids, controller):
+            with suppress(OSError):  # a root group has no such file
+                if (folder / asked).read_text().strip() == "1":
+                    yield FrozenGroup(folder, f"echo {word} > {shlex.quote(str(folder / switch))}")
