@@ -10,7 +10,7 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -35,6 +35,7 @@ SHAPE_MIB = 16
 """Memory of each process where their number, or that of threads, is what is measured."""
 SHAPE_GOAL = {"threads_512": 1.2, "processes_64": 2.0}
 CONTAINER_GOAL = 1.2
+SOCKETS = (1000, 10000)
 
 
 def worst_stall(log: Path, begin: float) -> float:
@@ -100,10 +101,10 @@ def one_process(program: Path, gib: float, pages: str, rounds: int) -> tuple[lis
     return mine, peers, int(median(extra))
 
 
-def many(program: Path, threads: int, processes: int, rounds: int) -> tuple[list[float], list[float]]:
-    """Stalls in ms of a small job of so many processes, the first of which has so many threads."""
+def stalls(command: list[str | Path], rounds: int, *peer_options: str) -> tuple[list[float], list[float]]:
+    """Stalls in ms of a small job that reports them as the writer does, ours and the peer's."""
     with engine() as e:
-        e.job("writer", [program, str(SHAPE_MIB), "small", str(threads - 1), str(processes - 1)])
+        e.job("writer", command)
         eventually("it is ready", lambda: "ready" in e.log("writer"))
         log = Path(e.store.find("writer").record.log)
 
@@ -114,7 +115,7 @@ def many(program: Path, threads: int, processes: int, rounds: int) -> tuple[list
             return worst_stall(log, begin)
 
         def theirs() -> None:
-            dump(e.root("writer"), fresh_folder("peer"))
+            dump(e.root("writer"), fresh_folder("peer"), *peer_options)
 
         mine, peers = rounds_of(rounds, lambda: stall(lambda: e.take("writer")), lambda: stall(theirs))
     shutil.rmtree(fresh_folder("peer"))
@@ -190,6 +191,14 @@ def add_container_rows(report: Report, program: Path, rounds: int) -> None:
         report.add(against(name, inside, bare, unit="ms", peer="without a container", most=CONTAINER_GOAL))
 
 
+def add_socket_rows(report: Report, counts: Sequence[int], rounds: int) -> None:
+    """Connected TCP sockets with unread bytes. Plain criu locks none here: that many would crash it."""
+    job = [sys.executable, "-u", Path("tests/jobs/connections.py").absolute()]
+    for count in counts:
+        mine, peers = stalls([*job, str(count), "86400"], rounds, "--network-lock=skip")
+        report.add(against(f"sockets_{count}", mine, peers, unit="ms", peer=f"{PEER}, without locking"))
+
+
 def main() -> int:
     parser = options_of(__doc__ or "")
     parser.add_argument("--containers", action="store_true", help="only the rows about containers")
@@ -217,8 +226,11 @@ def main() -> int:
         shapes = [(f"threads_{n}", n, 1) for n in (QUICK_THREADS if options.quick else THREADS)]
         shapes += [(f"processes_{n}", 1, n) for n in (QUICK_PROCESSES if options.quick else PROCESSES)]
         for name, threads, processes in shapes:
-            mine, peers = many(program, threads, processes, rounds)
+            mine, peers = stalls(
+                [program, str(SHAPE_MIB), "small", str(threads - 1), str(processes - 1)], rounds
+            )
             report.add(against(name, mine, peers, unit="ms", peer=PEER, most=SHAPE_GOAL.get(name)))
+    add_socket_rows(report, SOCKETS[:1] if options.quick else SOCKETS, rounds)
     mine, peers = training(rounds)
     report.add(against("gap_ddp_6proc", mine, peers, unit="ms", peer=PEER))
     node_pause.add_rows(report, rounds=rounds, quick=options.quick)

@@ -33,8 +33,8 @@ def fresh_folder(name: str) -> Path:
     return folder
 
 
-def dump(root: int, folder: Path) -> None:
-    """`criu dump --leave-running` of the tree below `root` into `folder`."""
+def dump(root: int, folder: Path, *options: str) -> None:
+    """`criu dump --leave-running` of the tree below `root` into `folder`; `options` override others."""
     criu = find_criu().command("dump", preload=plugin_path())
     words = [
         "-t",
@@ -47,4 +47,4 @@ def dump(root: int, folder: Path) -> None:
         *_OPTIONS,
     ]
     enter = ["nsenter", f"--target={root}", "--pid", "--mount", "--"]
-    subprocess.run([*enter, *criu, *words, *_OPTIONS], env=_ENVIRONMENT, check=True, capture_output=True)
+    subprocess.run([*enter, *criu, *words, *options], env=_ENVIRONMENT, check=True, capture_output=True)

@@ -216,7 +216,9 @@ def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[...
         ),
         "key_file": click.option("--key-file", metavar="FILE", help="Key file of an encrypted repository."),
         "max_pause": click.option(
-            "--max-pause", metavar="DURATION", help="Abort rather than pause the job for longer (5s)."
+            "--max-pause",
+            metavar="DURATION",
+            help="Abort rather than pause the job for longer (5s, and 1s for every 1,000 sockets).",
         ),
         "threads": click.option("--threads", type=int, help="Threads that read, compress and store."),
         "trust": click.option(

@@ -32,6 +32,7 @@ _MOST_KEPT = 1_000_000
 _NUMBER = r"(\d[\d_]*(?:\.\d*)?(?:[eE][+-]\d+)?)"
 """Also accepts YAML's number forms: 1_800, 1.8e+3."""
 _DURATION = re.compile(_NUMBER + r"\s*(ms|s|m|h|d|)")
+LEAST_PAUSE_LIMIT = timedelta(seconds=5)
 _UNIT_SECONDS = {"ms": 0.001, "": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 _LONGEST = timedelta(days=365)
 _LARGEST = 1 << 60
@@ -174,8 +175,9 @@ class Settings:
     """Key file of an encrypted repository."""
     cluster: Path | None = None
     """File that names the nodes and our certificate."""
-    max_pause: timedelta = timedelta(seconds=5)
-    """A take aborts if its predicted or actual pause is longer; the job continues."""
+    max_pause: timedelta | None = None
+    """A take aborts if its predicted or actual pause is longer; the job continues. None for a limit that
+    grows with the job's sockets, which the lead sets for each operation."""
     nccl_timeout: timedelta = timedelta(seconds=60)
     """For one try of a cut, for destroying NCCL's communicators, and for recreating them."""
     threads: int = field(default_factory=lambda: os.cpu_count() or 1)
@@ -215,6 +217,11 @@ class Settings:
     audit_socket: str = ""
     """syslog's socket, which gets it too; empty for none. :func:`load_settings` defaults to /dev/log."""
 
+    @property
+    def pause_limit(self) -> timedelta:
+        """`max_pause`, or the default for a job with few sockets."""
+        return self.max_pause or LEAST_PAUSE_LIMIT
+
     def trusts(self, container: Container | None) -> bool:
         """Whether `trusted_owners` names its owner."""
         return container is not None and container.owner in self.trusted_owners
@@ -224,7 +231,7 @@ class Settings:
         return {
             "state_dir": str(self.state_dir),
             "repository": self.repository,
-            "max_pause_seconds": self.max_pause.total_seconds(),
+            "max_pause_seconds": self.pause_limit.total_seconds(),
             "threads": self.threads,
             "limit_memory": self.limit_memory,
             "compression": self.compression.value,

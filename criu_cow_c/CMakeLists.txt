@@ -1,7 +1,7 @@
 # cw_cow.so does two things inside criu: preloaded it masks private pages, and as a plugin
 # its exit hook makes the shadows. One file at one path, so that both are one instance. It has
 # a folder of its own because criu loads every .so of CRIU_LIBS_DIR.
-add_library(cw_cow MODULE mask_scan.c mask_read.c mask_ranges.c old_kernel.c vmflags.c timers.c links.c netlink_close.c pending_trap.c criu_compat.c mptcp.c rlimits.c tty_queues.c plugin.c rewind.c shadow.c inject.c journal.c tasks.c env.c)
+add_library(cw_cow MODULE mask_scan.c mask_read.c mask_ranges.c old_kernel.c vmflags.c timers.c links.c nft_context.c pending_trap.c criu_compat.c mptcp.c rlimits.c tty_queues.c plugin.c rewind.c shadow.c inject.c journal.c tasks.c env.c)
 set_target_properties(cw_cow PROPERTIES PREFIX "")
 install(TARGETS cw_cow LIBRARY DESTINATION cw_snapshot/native/criu-plugins)
 

@@ -89,6 +89,15 @@ class AgentSite(Site):
             self._facts = answers_of(ask_all({n: partial(c.describe, job) for n, c in self._clients.items()}))
         return self._facts
 
+    def _most_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
+        self.connect(job, nodes)
+        questions = {
+            tree: partial(self._clients[node].ask, "sockets", {"job": job, "tree": tree})
+            for tree, node in enumerate(nodes)
+        }
+        answers = ask_all(questions, only_reads=True).values()  # older agents don't know the topic
+        return max((answer["sockets"] for answer in answers if not isinstance(answer, CwError)), default=0)
+
     @property
     def interfaces(self) -> dict[str, dict[str, list[str]]]:
         """Addresses of every node by interface, without those for management."""

@@ -141,12 +141,13 @@ class _Move:
         self._decider = self._to[min(self._to)]
         self._open: OpenMove | None = None
         facts = site.connect(job.id, self._nodes)
+        site.fit_pause_limit(job.id, job.nodes, moving=True)
         self._rerouting = Rerouting(job, moves, site.interfaces)
         report.operation = site.op.id if site.op else None
         members, orders = [*self._before, *(self._after[tree] for tree in self._to)], self._orders(facts)
         self._links = site.link_members(members, self._nodes, orders)
         barrier = Barrier(self._links.epoch, members, orders[0].phases)
-        limits = deadlines.move_phases(site.settings.max_pause)
+        limits = deadlines.move_phases(site.settings.pause_limit)
         self._conductor = Conductor(barrier, self._links, limits, site.bytes_done)
         self._done = self._conductor.result
         self._findings: list[Finding] = []
@@ -252,7 +253,7 @@ class _Move:
     def _too_slow(self) -> list[Finding]:
         predicted, allowed = (
             self._report.predicted_pause_seconds,
-            self._site.settings.max_pause.total_seconds(),
+            self._site.settings.pause_limit.total_seconds(),
         )
         if predicted is None or predicted <= allowed:
             return []

@@ -10,7 +10,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Protocol
 
 from cw_snapshot.coordinator.lead.conduct import Conducted
@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.lead.placement import Placement
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.opening import repository_name
+from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.links import Facts, Links
 from cw_snapshot.coordinator.protocol.orders import Order
@@ -108,6 +109,21 @@ class Site(ABC):
             if record.root_pid == details.get("root"):  # `take --pid` may use any name
                 return owner_of(record)
         return ROOT
+
+    def fit_pause_limit(self, job: str, nodes: Sequence[str], root: int = 0, *, moving: bool = False) -> None:
+        """Without a `max_pause`, set one for this session: all trees wait for the one with the most sockets.
+
+        :param nodes: the node of each tree.
+        :param root: the pid of a job that has no record.
+        """
+        if self.settings.max_pause is None:
+            more = deadlines.pause_for_sockets(self._most_sockets(job, nodes, root), moving=moving)
+            self._held.callback(setattr, self, "settings", self.settings)
+            self.settings = replace(self.settings, max_pause=self.settings.pause_limit + more)
+
+    @abstractmethod
+    def _most_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
+        """The most that one tree holds. A tree that can't be counted has none; the operation reports why."""
 
     def stage(self, name: str) -> None:
         """Show and record the start of a stage."""

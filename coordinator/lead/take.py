@@ -72,6 +72,7 @@ def _conductor(
     request: TakeRequest, site: Site, repository: Repository | None, index: ChunkIndex, shelf: str = ""
 ) -> Conductor:
     """Without a repository, the conductor runs a plan."""
+    site.fit_pause_limit(request.job, site.nodes, request.pid)
     orders = [request.order(tree, plan_only=repository is None) for tree in range(len(site.nodes))]
     orders = [replace(order, shelf=shelf) for order in orders]
     if request.gpu and site.knows_nccl(request.job):
@@ -79,7 +80,7 @@ def _conductor(
     cut = NicsThenCut(Cut(*deadlines.cut_tries(site.settings.nccl_timeout)))
     links = site.link(site.nodes, orders, repository, LocalBroker(index), gpu=request.gpu)
     barrier = Barrier(links.epoch, member_names(site.nodes), orders[0].phases)
-    pause = deadlines.pause(site.settings.max_pause, stop=request.stop)
+    pause = deadlines.pause(site.settings.pause_limit, stop=request.stop)
     return Conductor(barrier, links, deadlines.take_phases(pause, gpu=request.gpu), site.bytes_done, cut)
 
 

@@ -64,6 +64,11 @@ class ThisMachine(Site):
         refuse_low_limits()  # as a worker does
         return exclusive(self.store.lock_path(job), job)
 
+    def _most_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
+        from cw_snapshot.snapshot.cost.job_facts import count_sockets  # imports numpy
+
+        return count_sockets(root or self.store.running(job).root_pid)
+
     def link(
         self,
         nodes: Sequence[str],

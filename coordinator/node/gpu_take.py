@@ -57,7 +57,7 @@ class GpuTakeWork(TakeWork):
         return dict(self._told)
 
     def _stop_tree(self) -> Facts:
-        self.pause_limit = self._settings.max_pause.total_seconds()
+        self.pause_limit = self._settings.pause_limit.total_seconds()
         return super()._stop_tree()
 
     def _go(self) -> Facts:

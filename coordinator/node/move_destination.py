@@ -74,12 +74,13 @@ class DestinationWork(MoveWork):
         record = self._heard["record"]
         _, self._own = self._place.store.next_incarnation(self._order.job, record["incarnation"])
         make_private(Path(record["log"]).parent)
+        size = JobSize(self._heard["processes"], 0, len(self._heard["outline"]["sockets"]))
         return Arrival(
             criu=find_criu(),
             name=self._place.name,
             log=Path(record["log"]),
             status=self._own / "status.json",
-            limits=deadlines.restore_limits(JobSize(self._heard["processes"], 0)),
+            limits=deadlines.restore_limits(size),
             guard_log=self._place.guard_log,
             log_level=self._settings.criu_log_level,
             addresses=addresses,

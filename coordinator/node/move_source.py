@@ -43,12 +43,12 @@ class SourceWork(MoveWork):
             raise ContainerStaysError(job=order.job)
         tree = trees.find(self._record.root_pid)
         self._job = job_facts.read(tree)
-        size = JobSize(self._job.processes, self._job.private_bytes)
+        size = JobSize(self._job.processes, self._job.private_bytes, self._job.connections)
         self._tree = Departure(
             tree,
             criu=find_criu(),
             name=place.name,
-            limits=deadlines.take_limits(size, place.settings.max_pause, stop=False),
+            limits=deadlines.take_limits(size, place.settings.pause_limit, stop=False),
             guard_log=place.guard_log,
             log_level=place.settings.criu_log_level,
         )

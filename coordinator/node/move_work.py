@@ -73,7 +73,7 @@ class MoveWork(Work):
         self._findings: list[Finding] = []
         self._promise: Promise | None = None
         self._handed_over = False
-        self.pause_limit = place.settings.max_pause.total_seconds()
+        self.pause_limit = place.settings.pause_limit.total_seconds()
         too_slow = MoveTooSlowError(seconds=self.pause_limit, job=order.job)
         self._alarm = threading.Timer(self.pause_limit, self._break, [too_slow])
         self._alarm.daemon = True
@@ -220,7 +220,7 @@ class StayingWork(MoveWork):
         super().__init__(order, place)
         self._record = place.store.running(order.job)
         tree = trees.find(self._record.root_pid)
-        limits = deadlines.take_limits(JobSize(len(tree.members), 0), place.settings.max_pause, stop=False)
+        limits = deadlines.take_limits(JobSize(len(tree.members), 0), place.settings.pause_limit, stop=False)
         self._tree = Bystander(tree, name=place.name, limits=limits, guard_log=place.guard_log)
 
     def _steps(self) -> Steps:

@@ -97,7 +97,7 @@ class RestoreWork(Work):
         self._before: JobRecord | None = None
         """The record of the incarnation that was here before, once it has been replaced."""
         self._room = ContainerRoom(order.into.pid) if order.into else None
-        self.pause_limit = place.settings.max_pause.total_seconds()
+        self.pause_limit = place.settings.pause_limit.total_seconds()
 
     def hear(self, facts: Facts) -> None:
         self._heard |= facts
@@ -138,11 +138,12 @@ class RestoreWork(Work):
             log = container_log(own) if order.into else log
             self._own = own
         self._log = log
+        connections = sum(name.startswith("image/tcp-stream-") for name in reader.streams)
         node = restorer_for(acting.ordinary_user(), reader.metadata)(
             reader.metadata,
             criu=find_criu(),
             name=self._place.name,
-            limits=deadlines.restore_limits(JobSize(len(reader.metadata["processes"]), 0)),
+            limits=deadlines.restore_limits(JobSize(len(reader.metadata["processes"]), 0, connections)),
             log=log,
             status=status,
             log_level=self._settings.criu_log_level,

@@ -163,7 +163,8 @@ def begins(sizes: Sequence[int], tree: int) -> list[float]:
     :param sizes: bytes of each stream; those of at least half the largest size count as ranks.
     :param tree: number of the tree; the others are assumed to have as many ranks.
     """
-    ranks = [index for index, size in enumerate(sizes) if size and 2 * size >= max(sizes)]
+    largest = max(sizes, default=0)
+    ranks = [index for index, size in enumerate(sizes) if size and 2 * size >= largest]
     found = [0.0] * len(sizes)
     for number, index in enumerate(ranks, tree * len(ranks)):
         found[index] = int(f"{number:b}"[::-1], 2) / (1 << number.bit_length())

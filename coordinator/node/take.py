@@ -61,7 +61,7 @@ class TakeWork(Work):
         self._stored_in_pause = 0.0
         """Seconds."""
         self._criu_died = False
-        self.pause_limit = place.settings.max_pause.total_seconds()
+        self.pause_limit = place.settings.pause_limit.total_seconds()
         self.report = TreeReport(order.job)
 
     def do(self, phase: Phase) -> Facts:
@@ -92,8 +92,8 @@ class TakeWork(Work):
         self._root_start = procfs.read_stat(self._root).starttime
         facts = job_facts.read(tree)
         limits = deadlines.take_limits(
-            JobSize(facts.processes, facts.private_bytes),
-            self._settings.max_pause,
+            JobSize(facts.processes, facts.private_bytes, facts.connections),
+            self._settings.pause_limit,
             stop=order.stop,
             gpu_seconds_per_byte=expectation.rates.gpu_seconds_per_byte,
         )
@@ -156,7 +156,7 @@ class TakeWork(Work):
                 evidence = [f"{collapsed * job_facts.HUGE_BYTES >> 20} MiB were made huge pages before"]
             node, predicted = self._inspect(expectation)  # that may have taken long
         if not self._order.stop:
-            refuse_if_too_long(predicted, self._settings.max_pause, [*evidence, *self._why_longer()])
+            refuse_if_too_long(predicted, self._settings.pause_limit, [*evidence, *self._why_longer()])
         self._node = node
         self._storing = Storing(node, self._writer, self._settings.threads, self._order.tree)
         container = node.container
@@ -208,7 +208,7 @@ class TakeWork(Work):
         if not self._why_longer():
             node.notes.append(GROWN)
         try:
-            self._storing.until_it_fits(budget, node.times.begin + self._settings.max_pause.total_seconds())
+            self._storing.until_it_fits(budget, node.times.begin + self._settings.pause_limit.total_seconds())
         except CwError as error:
             error.evidence += self._why_longer()
             raise

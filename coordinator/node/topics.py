@@ -18,14 +18,15 @@ _TOPICS: dict[str, str] = {
     "link-listen": "link_probe:listen",
     "link-measure": "link_probe:measure",
     "nics": "link_probe:nics",
+    "sockets": "socket_count:of_tree",
     "start": "start_check:answer",
     "trees": "census:trees",
     "waits": "waits:of_tree",
 }
 """MODULE:FUNCTION in this package. It takes the node's name, its settings and the question, runs in one of
 the agent's threads, and documents its fields."""
-FOR_USERS = ("cache",)
-"""Asked for ordinary users too. As with the store, the command checks whose snapshots they are."""
+FOR_USERS = ("cache", "sockets")
+"""Asked for ordinary users too. As with the store, the command checks whose job it asks about."""
 
 
 class UnknownTopicError(CwError):

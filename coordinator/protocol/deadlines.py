@@ -51,6 +51,8 @@ SILENCE = 2 * _SECOND
 """A node that takes longer to say what it runs is silent. That alone never makes it dead."""
 HURRIED_ABORT = 0.3 * _SECOND
 """For a take or move that waits for a dead node to abort. Then its command is killed."""
+_CONNECTION = _SECOND / 1000
+"""criu needs a quarter of that to dump a connection, and less to rebuild it."""
 FIRST_STEP = 60 * _SECOND
 """How long `recover` watches the job's output for a step."""
 
@@ -61,6 +63,7 @@ class JobSize:
 
     processes: int
     private_bytes: int
+    connections: int = 0
 
 
 def take_limits(
@@ -70,8 +73,8 @@ def take_limits(
 
     :param gpu_seconds_per_byte: expected time to copy GPU memory to the host and back.
     """
-    skeleton = 10 * _SECOND + _SECOND * size.processes / 100
-    shadow = 5 * _SECOND + _SECOND * size.private_bytes / (1 << 30)
+    skeleton = 10 * _SECOND + _SECOND * size.processes / 100 + _CONNECTION * size.connections
+    shadow = 5 * _SECOND + _SECOND * size.private_bytes / (1 << 30) + _CONNECTION * size.connections
     if not stop:
         skeleton, shadow = min(skeleton, max_pause), min(shadow, max_pause)
     return Limits(
@@ -94,7 +97,14 @@ def collapse_limit(candidate_bytes: int) -> timedelta:
 
 def restore_limits(size: JobSize) -> RestoreLimits:
     """Limits of a restore."""
-    return RestoreLimits(skeleton=30 * _SECOND + _SECOND * size.processes / 20, go=GO)
+    skeleton = 30 * _SECOND + _SECOND * size.processes / 20 + _CONNECTION * size.connections
+    return RestoreLimits(skeleton=skeleton, go=GO)
+
+
+def pause_for_sockets(sockets: int, *, moving: bool) -> timedelta:
+    """What a tree's sockets add to the default limit of a pause, in whole seconds. A move also rebuilds and
+    reroutes them."""
+    return (_CONNECTION * sockets * (3 if moving else 1)) // _SECOND * _SECOND
 
 
 def pause(max_pause: timedelta, *, stop: bool) -> timedelta:

@@ -19,7 +19,7 @@ from cw_snapshot.snapshot.files import carried as carried_files
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, supported_categories
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, Descriptor, Mapping, ProcessGoneError
-from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeGoneError, find
 from cw_snapshot.snapshot.network.socket_peers import tcp_connections
 
 HUGE_BYTES = PAGE_SIZE * (PAGE_SIZE // 8)
@@ -86,6 +86,18 @@ def read(tree: Tree) -> JobFacts:
         page_table_bytes=sums.page_table_bytes,
         busy=min(1.0, max(0.0, (_cpu_seconds(tree) - cpu) / (passed * len(os.sched_getaffinity(0))))),
     )
+
+
+def count_sockets(root: int) -> int:
+    """How many sockets the processes of a tree hold."""
+    held: set[str] = set()
+    with suppress(TreeGoneError):
+        for member in find(root).living:
+            with suppress(*_GONE):
+                held.update(
+                    d.target for d in procfs.descriptors(member.pid) if d.target.startswith("socket:[")
+                )
+    return len(held)
 
 
 def _cpu_seconds(tree: Tree) -> float:

@@ -19,7 +19,7 @@ _THREAD_SECONDS = 0.00023
 """Stopping, seizing and dumping one more thread."""
 _DESCRIPTOR_SECONDS = 0.000026
 """criu fetches each descriptor and records it."""
-_CONNECTION_SECONDS = 0.0004
+_CONNECTION_SECONDS = 0.00025
 """criu puts each connected TCP socket into repair mode and reads its queues."""
 _MAPPING_SECONDS = 0.000005
 """criu parses and dumps each mapping, and the fork duplicates it."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import resource
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -21,10 +22,9 @@ from cw_snapshot.snapshot.network.socket_peers import (
 )
 from cw_snapshot.snapshot.network.spaces import network_of
 
-_MOST_CONNECTIONS = 640
-"""criu holds a descriptor of every connected TCP socket and up to 252 more while it fetches them
-(criu/parasite-syscall.c), and libnftables calls select(2), which aborts at descriptor 1024: criu would
-die in the middle of the dump, and the job with it. 600 were dumped, with 800 criu died."""
+_OTHER_DESCRIPTORS = 384
+"""criu holds a descriptor of every connected TCP socket, up to 252 more while it fetches them
+(criu/parasite-syscall.c), and its own."""
 _OUTSIDE = "unix-outside"
 _LOOKS, _BETWEEN_LOOKS = 3, timedelta(milliseconds=100)
 
@@ -59,13 +59,15 @@ def findings(tree: Tree, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
         if d.target.startswith("socket:[")
     }
     connected = sum(1 for c in tcp_connections(tree.root.pid) if c.inode in holder)
-    if connected > _MOST_CONNECTIONS:
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if connected + _OTHER_DESCRIPTORS > limit:
         yield Finding(
             "too-many-connections",
             Severity.REFUSAL,
-            f"criu can hold {_MOST_CONNECTIONS} connected TCP sockets, and crashes with many more",
+            f"criu needs a descriptor for each connected TCP socket, and may open only {limit}",
             f"{connected} in the tree of pid {tree.root.pid}",
-            "close some before the take",
+            f"allow cw-snapshot {connected + _OTHER_DESCRIPTORS} or more: `ulimit -Hn`, or LimitNOFILE= "
+            "of the agent's service",
         )
     for connection in tcp_to_outside(tree.root.pid, holder):
         yield Finding(

@@ -11,7 +11,10 @@ import pytest
 from tests.release import RELEASES
 from tests.release.installation import TODAY, output_of, surface_of
 
-ON_PURPOSE: dict[str, str] = {"findings: several-users": "such jobs are taken now"}
+ON_PURPOSE: dict[str, str] = {
+    "findings: several-users": "such jobs are taken now",
+    "settings: max_pause defaults to 0:00:05": "it still does for every job that a release could take",
+}
 """What a release had and we do not, with the reason."""
 
 

@@ -17,21 +17,6 @@ from tests.engine import Engine, consecutive, eventually, shadows_of, states
 
 pytestmark = pytest.mark.root
 
-CONNECTIONS = """
-import os, socket, time
-N = 250
-server = socket.create_server(('127.0.0.1', 0), backlog=N)
-if os.fork() == 0:
-    ends = [socket.create_connection(server.getsockname()) for _ in range(N)]
-    while True:
-        for n, end in enumerate(ends): end.sendall(n.to_bytes(8, 'little'))
-        for n, end in enumerate(ends): assert int.from_bytes(end.recv(8, socket.MSG_WAITALL), 'little') == n
-        print('round', flush=True); time.sleep(0.01)
-ends = [server.accept()[0] for _ in range(N)]
-while True:
-    for end in ends: end.sendall(end.recv(8, socket.MSG_WAITALL))
-"""
-
 SUBREAPER = """
 import ctypes, itertools, os, time
 assert ctypes.CDLL(None).prctl(36, 1, 0, 0, 0) == 0
@@ -59,28 +44,6 @@ x = bytearray(range(256)) * (1 << 18)
 print(1, flush=True)
 while True: time.sleep(0.01)
 """
-
-
-@pytest.mark.every_criu
-def test_many_connections(engine: Engine) -> None:
-    """criu opens two netlink sockets for each, and libnftables aborts at descriptor 1024."""
-    engine.job("many", [sys.executable, "-u", "-c", CONNECTIONS])
-    engine.wait_lines("many", 3)
-    engine.take("many", "--max-pause", "30s")
-    engine.wait_lines("many", 3)
-    engine.stop("many")
-    engine.restore("latest:many")
-    engine.wait_lines("many", 3)
-    engine.assert_clean()
-
-
-def test_too_many_connections(engine: Engine) -> None:
-    engine.job("many", [sys.executable, "-u", "-c", CONNECTIONS.replace("N = 250", "N = 400")])
-    engine.wait_lines("many", 3)
-    done = engine.run("take", "many", "--json")
-    assert (done.code, done.json["code"]) == (3, "preflight-refused")
-    assert "800" in "\n".join(done.json["evidence"])
-    engine.wait_lines("many", 3)
 
 
 def test_a_job_that_is_a_subreaper(engine: Engine) -> None:

@@ -43,7 +43,7 @@ def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
             begin.protocol = service.PLAN_PROTOCOL
         if order.nccl:
             begin.protocol = service.NCCL_PROTOCOL
-        begin.pause_limit_seconds = deadlines.pause(settings.max_pause, stop=order.stop).total_seconds()
+        begin.pause_limit_seconds = deadlines.pause(settings.pause_limit, stop=order.stop).total_seconds()
         begin.take.CopyFrom(
             wire.BeginTake(
                 root=order.root,
@@ -58,7 +58,10 @@ def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
         )
         return begin
     if isinstance(order, MoveOrder):
-        begin.protocol, begin.pause_limit_seconds = service.MOVE_PROTOCOL, settings.max_pause.total_seconds()
+        begin.protocol, begin.pause_limit_seconds = (
+            service.MOVE_PROTOCOL,
+            settings.pause_limit.total_seconds(),
+        )
         begin.move.CopyFrom(_move_to_wire(order))
         return begin
     assert order.addresses is not None, "trees on agents are placed"
