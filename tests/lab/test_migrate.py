@@ -45,6 +45,7 @@ def test_ddp(training, undisturbed_training):
     assert tour(training) == undisturbed_training
 
 
+@pytest.mark.slow
 def test_fsdp(training, tmp_path_factory):
     training.program = (*TRAINING, "--fsdp", "--steps", "240")
     assert tour(training) == undisturbed_losses(tmp_path_factory.mktemp("fsdp"), training.program)

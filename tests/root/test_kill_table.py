@@ -45,7 +45,7 @@ RESTORE_MOMENTS = (
 )  # fmt: skip
 GUARD_LATEST = 30
 """Seconds: the guard acts after 1.2 s, on a busy machine a little later, and did so after 61 s."""
-RANDOM = 12
+RANDOM = 6
 """Random moments in the usual run; `-m slow` has a hundred of each kind."""
 
 
