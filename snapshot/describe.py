@@ -17,6 +17,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files.place_evidence import Place
 from cw_snapshot.snapshot.files.records import FileRecord, directories
+from cw_snapshot.snapshot.files.use import locks
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.tree import Member, Tree
 from cw_snapshot.snapshot.memory.families import Family
@@ -103,7 +104,7 @@ def metadata(
     tree: Tree,
     criu: Criu,
     processes: Sequence[Mapping[str, Any]],
-    files: Iterable[FileRecord],
+    files: Sequence[FileRecord],
     places: Iterable[Place],
     root: RootFacts,
     families: Sequence[Family],
@@ -139,6 +140,7 @@ def metadata(
             for m in tree.members
         ],
         "files": [f.to_json() for f in files],
+        locks.KEY: locks.imaged(folder, files),
         "directories": directories(folder),
         "places": [p.to_json() for p in places],
         "sockets": sockets(folder),

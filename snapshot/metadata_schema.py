@@ -91,6 +91,7 @@ _TREE: Shape = {
         }
     ],
     "files": [_FILE],
+    "locked_files?": [_text],
     "directories": [_path],
     "places?": [_PLACE],
     "sockets": [{"kind": _text, "state": _text, "local": _text, "remote": _text}],

@@ -17,6 +17,7 @@ from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore import ImageEdit, PourFile, apply, edit_images
 from cw_snapshot.snapshot.files.rules import Decision, FilePolicy
 from cw_snapshot.snapshot.files.survey import decide_all, outputs_of, refuse_if_needed
+from cw_snapshot.snapshot.files.use import locks
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root, as_its_user, as_ourselves
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
@@ -65,6 +66,7 @@ class RestoredFiles:
             own_log=own_log if self._root == ROOT else "",
             outputs=outputs_of(self._metadata["stdio"]),
             root=self._root,
+            locked=self._metadata.get(locks.KEY),
         )
         self.place_decisions = place_restore.decide_all(self.places, self._root)
         decisions = [*self.decisions, *self.place_decisions]

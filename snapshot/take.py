@@ -299,7 +299,7 @@ class NodeTake:
             )
         unread = None if self._pages else self._keep()
         written = {v.file_id for m in self._memory.values() for v in m.mappings if v.writes_to_file}
-        carried = self._files.carry(self._images, written, self._root_facts)
+        carried = self._files.carry(self._images, written, self._root_facts, self.tree)
         pages = unread.streams(self._memory, self._images, self._shrinking) if unread else []
         skeleton.enter_anew(self._images, self._journal.entered_anew())
         self.notes += mended_images.at_leisure(self._images)

@@ -18,8 +18,11 @@ from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.carried import CarriedBytes
 from cw_snapshot.snapshot.files.changes_take import TakenChanges
 from cw_snapshot.snapshot.files.survey import outputs_of
+from cw_snapshot.snapshot.files.use import locks
+from cw_snapshot.snapshot.files.use.temporary import TemporaryFolders
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.preflight import restorability
 
 
@@ -39,6 +42,9 @@ class TakenFiles:
         self._changes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
         self._held: list[file_records.FileRecord] = []
         """The job's files that come with the container's changes, and need no other evidence."""
+        self._locked: list[str] = []
+        self.is_own_folder: dict[str, bool] = {}
+        """What is known of the temporary folders; see :class:`TemporaryFolders`."""
         self.records: list[file_records.FileRecord] = []
         self.places: list[place_evidence.Place] = []
 
@@ -71,17 +77,20 @@ class TakenFiles:
             found = [r for r in found if r.path not in changes]
         self._evidence = file_evidence.at_stop(found, self._root, mapped, left)
 
-    def carry(self, images: Path, written: Collection[int], job: RootFacts) -> dict[str, CarriedBytes]:
+    def carry(
+        self, images: Path, written: Collection[int], job: RootFacts, tree: Tree
+    ) -> dict[str, CarriedBytes]:
         """Right after the pause: the bytes to store, by stream name; see
         :func:`.files.evidence.soon_after`."""
         quiet = job.began if self._goes_on else math.inf
         self._evidence = file_evidence.soon_after(self._evidence, self._root, written, quiet_before=quiet)
-        self._find_places(images, job)
+        self._find_places(images, job, [member.pid for member in tree.living])
+        self._locked = locks.imaged(images, self._evidence.records)
         outputs = outputs_of(job.stdio)
         carried = [
             r for r in self._evidence.records if r.carried and not r.our_launcher and r.path not in outputs
         ]
-        self._findings = privileges.findings(images, carried, job.uid)
+        self._findings += privileges.findings(images, carried, job.uid)
         if not (self._changes and isinstance(self._root, ContainerRoot)):
             return self._evidence.carried
         self._findings += restorability.about_deleted(images, self._root)
@@ -91,8 +100,9 @@ class TakenFiles:
     def complete(self, job: RootFacts) -> list[Finding]:
         """Finish :attr:`records`. Returns what would prevent a restore."""
         self.records = file_evidence.after_go(self._evidence, self._root)
-        outputs = outputs_of(job.stdio)
-        found = restorability.findings(self.records, self.places, self._root, outputs, goes_on=self._goes_on)
+        found = restorability.findings(
+            self.records, self.places, self._root, job, self._locked, goes_on=self._goes_on
+        )
         if self._changes:
             self.records += self._held
             found += self._changes.findings() + restorability.about_changed(self._held)
@@ -117,8 +127,10 @@ class TakenFiles:
         if self._changes:
             self._changes.close()
 
-    def _find_places(self, images: Path, job: RootFacts) -> None:
-        needed = place_evidence.temporary(job.tmpdir, self._root, job.began, job.uid)
+    def _find_places(self, images: Path, job: RootFacts, pids: Collection[int] = ()) -> None:
+        folders = TemporaryFolders(job.tmpdir, self._root, job.began, job.uid, self.is_own_folder)
+        needed = folders.find((record.path for record in self._evidence.records), pids)
+        self._findings += folders.findings
         needed += place_evidence.imaged(images, self._root)
         self.places = place_evidence.read(needed, self._root, job.began, self._evidence.records)
         if self._changes:

@@ -1,4 +1,4 @@
-"""Classifying the files that a job writes, by name and use. Pure.
+"""Classifying the files that a job writes, by their use and, where that shows nothing, by name. Pure.
 
 The kind decides what a restore may do when the file has changed: a log can continue anywhere, a database
 nowhere. A file that is not recognized is plain, and a restore changes it only when asked to.
@@ -6,22 +6,18 @@ nowhere. A file that is not recognized is plain, and a restore changes it only w
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Collection
 from enum import Enum, auto
 from pathlib import PurePosixPath
 
+from cw_snapshot.snapshot.criu.images import O_ACCMODE
 from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.use import databases
 
 SQLITE_MAGIC = b"SQLite format 3\0"
-_SQLITE_COMPANIONS = ("-wal", "-shm", "-journal")
-_DATABASE = re.compile(
-    r"""\.(db|sqlite3?|duckdb|mdb|ibd|wt|wal|aof)$  # also LMDB, InnoDB, WiredTiger, Redis
-    | /pg_(wal|xact)/[0-9A-F]+$ | /base/\d+/\d{3,}(_fsm|_vm|\.\d+)?$  # PostgreSQL
-    | /MANIFEST-\d+$  # LevelDB, RocksDB""",
-    re.VERBOSE,
-)
-_LEVELDB_LOG = re.compile(r"\d+\.log")
+HDF5_MAGIC = b"\x89HDF\r\n\x1a\n"
 _UNFINISHED = r"\.(tmp|temp|part|partial|incomplete)"
 _DRAFT = re.compile(rf"^\.?tmp|{_UNFINISHED}\b|[_-]tmp$", re.IGNORECASE)
 _APPENDED_DRAFT = re.compile(rf"{_UNFINISHED}$", re.IGNORECASE)
@@ -47,32 +43,44 @@ class Kind(Enum):
     DATABASE = auto()
     """Part of a structure that the job also caches in memory, and that may span files it has closed."""
     IDLE_SQLITE = auto()
-    """A SQLite database with no journal open. SQLite notices changes between its transactions."""
+    """A SQLite database with no journal open and no lock. SQLite notices changes between transactions."""
+    LOCK_TABLE = auto()
+    """Who reads a database: it holds no data, and its first user initializes it."""
 
 
-def kind_of(record: FileRecord, *, paths: Collection[str], outputs: Collection[str], sqlite: bool) -> Kind:
+def kind_of(
+    record: FileRecord,
+    *,
+    paths: Collection[str],
+    outputs: Collection[str],
+    sqlite: bool,
+    hdf5: bool = False,
+    locked: Collection[str] | None = None,
+) -> Kind:
     """The kind of a file, by its leading record.
 
     :param paths: the paths of all the job's files.
     :param outputs: where the root's stdout and stderr go.
     :param sqlite: it begins with :data:`SQLITE_MAGIC`.
+    :param hdf5: it begins with :data:`HDF5_MAGIC`. Its library locks it, but it is output, and one file.
+    :param locked: the paths of those that the job has locked; None if that is not known.
     """
-    path, name = record.path, PurePosixPath(record.path).name
+    path, name, locks = record.path, PurePosixPath(record.path).name, locked or ()
     if not record.writable:
         return Kind.PLAIN
     if not path.startswith("/dev/shm/"):  # what is there counts as the job's memory
-        is_companion = path.endswith(_SQLITE_COMPANIONS) and path.rpartition("-")[0] in paths
-        if is_companion or any(path + end in paths for end in _SQLITE_COMPANIONS):
+        if databases.is_lock_table(record, paths, locks):
+            return Kind.LOCK_TABLE
+        if databases.has_companion(path, paths, locks):
             return Kind.DATABASE
         if sqlite:
-            return Kind.IDLE_SQLITE
-        if path not in outputs and _DATABASE.search(path):
-            return Kind.DATABASE
-        manifest = f"{path.removesuffix(name)}MANIFEST-"
-        if _LEVELDB_LOG.fullmatch(name) and any(other.startswith(manifest) for other in paths):
+            return Kind.DATABASE if path in locks else Kind.IDLE_SQLITE
+        is_store = databases.is_named_so(path, paths, locked) or databases.is_used_so(record, locks)
+        if is_store and not hdf5 and path not in outputs:
             return Kind.DATABASE
     printed = path in outputs and _PRINTED.fullmatch(PurePosixPath(name).suffix)
-    if record.sequential and (printed or _LOG.search(name)):
+    reads_back = record.flags & O_ACCMODE == os.O_RDWR and not record.append and path not in outputs
+    if record.sequential and (printed or (_LOG.search(name) and not reads_back)):
         return Kind.LOG
     return draft_kind(record) or Kind.PLAIN
 

@@ -9,7 +9,9 @@ another machine.
 from __future__ import annotations
 
 import ctypes
+import math
 import os
+import re
 import stat
 import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -31,7 +33,8 @@ _EXTERNAL = 1
 """USK_EXTERN (criu/sk-unix.c): belongs to a process outside the job."""
 
 _PRIVATE = 0o700
-_MOST_TEMPORARY = 64
+_OWN_LOG = re.compile(r"/jobs/[^/]+/\d+/output\.log$")
+"""In the state directory. The job needs nothing else of the folders above it."""
 _COUNTED = 1000
 """Stop counting a folder's entries at this number."""
 
@@ -63,13 +66,15 @@ class Place:
     """The job created it, or losing its contents is harmless."""
     entries: int = 0
     """The number of a folder's entries that the snapshot lacks, counted up to a limit."""
+    guessed: bool = False
+    """It may belong to another job, so nobody is warned about it. Not stored."""
 
     @property
     def volatile(self) -> bool:
         return is_volatile(self.path)
 
     def to_json(self) -> dict[str, Any]:
-        return asdict(self)
+        return {name: value for name, value in asdict(self).items() if name != "guessed"}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Place:
@@ -116,22 +121,6 @@ def _resolved(socket: str, uid: int, root: Root = ROOT) -> str:
     return socket
 
 
-def temporary(tmpdir: str, root: Root, began: float, uid: int) -> list[Place]:
-    """Folders that the job has probably made with mkdtemp or `mktemp -d`, the oldest first.
-
-    A program may hold nothing open in one and still count on it, as wandb does. Nothing proves who made a
-    folder, but such names are random: recreating somebody else's as an empty folder does no harm.
-    """
-    top, found = os.path.normpath(tmpdir), []
-    with suppress(OSError), hold(top, root) as folder:
-        for path in folder.path.glob("tmp*") if is_volatile(f"{top}/") else ():
-            with suppress(OSError):
-                seen, made = path.lstat(), born(path) or 0
-                if (seen.st_mode, seen.st_uid) == (stat.S_IFDIR | _PRIVATE, uid) and made >= began:
-                    found.append((made, f"{top}/{path.name}"))
-    return [Place(path, Need.ABOVE, _PRIVATE, uid, made=True) for _, path in sorted(found)[:_MOST_TEMPORARY]]
-
-
 def read(places: Iterable[Place], root: Root, began: float, files: Sequence[FileRecord]) -> list[Place]:
     """Add file system facts to the places, and add the folders that contain them and the job's files.
 
@@ -144,11 +133,16 @@ def read(places: Iterable[Place], root: Root, began: float, files: Sequence[File
     below: list[Place | FileRecord] = [*found.values(), *(r for r in files if r.carried or r.writable)]
     for one in below:
         needs_parent = isinstance(one, Place) and one.need is not Need.FOLDER
+        guessed = isinstance(one, Place) and one.guessed
         for number, parent in enumerate(map(str, PurePosixPath(one.path).parents)):
-            if is_volatile(parent) or (number == 0 and needs_parent):
-                found.setdefault(parent, Place(parent, Need.ABOVE, _PRIVATE, one.uid, one.gid, made=True))
+            needed = is_volatile(parent) or (number == 0 and needs_parent)
+            if needed and (parent not in found or (found[parent].guessed and not guessed)):
+                found[parent] = Place(parent, Need.ABOVE, _PRIVATE, one.uid, one.gid, True, guessed=guessed)
     kept.update(found)
-    known = (_seen(place, root, began, kept) for place in found.values())
+    ours = {
+        str(p) for r in files if r.append and _OWN_LOG.search(r.path) for p in PurePosixPath(r.path).parents
+    }
+    known = (_seen(p, root, math.inf if p.path in ours else began, kept) for p in found.values())
     # A folder that the job is filling may be a checkpoint: half of it must not replace a whole one.
     filled = {str(PurePosixPath(r.path).parent) for r in files if r.sequential and not r.append}
     known = (replace(p, made=False) if p.entries and p.path in filled else p for p in known)

@@ -1,9 +1,10 @@
 """What a restore does with each file of the job: pure decisions.
 
 A file must be what it was at the snapshot, or the restore is refused before a task exists, unless the user
-chose what to do. Three exceptions: a file opened for appending keeps its later lines, a missing file is
-recreated if its bytes are available, and a log may start over. No choice lets a job continue on a database or
-a half-written file that does not fit its memory, and a refusal recommends only choices that lose no data.
+chose what to do. Four exceptions: a file opened for appending keeps its later lines, a missing file is
+recreated if its bytes are available, a log may start over, and a lock table that nobody uses is put back. No
+choice lets a job continue on a database or a half-written file that does not fit its memory.
+:mod:`.choices` adds to a refusal the choices that would work.
 """
 
 from __future__ import annotations
@@ -58,11 +59,6 @@ class Act(Enum):
 
 _DRAFTS = (Kind.DRAFT, Kind.IN_DRAFT_FOLDER)
 _OTHER_FOLDER = "the files that the job had closed in its folder may be gone too: restore another snapshot"
-_REWINDING = {
-    Act.REWIND: "cuts it back and saves the tail beside it",
-    Act.REWRITE: "puts the snapshot's copy there and saves this one beside it",
-    Act.KEEP: "continues this log at its end",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +82,9 @@ class FileNow:
     obstacle: str = ""
     """Why it must not, or can't, be opened."""
     inode: int = 0
+    hdf5: bool = False
+    in_use: bool = False
+    """For a lock table: some process has locked it."""
 
     @property
     def other_kind(self) -> str:
@@ -187,7 +186,7 @@ def _begin_anew(record: FileRecord) -> Decision:
 def _missing(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind) -> Decision:
     if kind is Kind.LOG and (now.renamed_to or now.folder_gone or not record.carried):
         if policy is FilePolicy.REFUSE and (now.folder_gone or not record.append):
-            return Decision(record, Act.REFUSE, "it does not exist; `--files rewind` starts this log over")
+            return Decision(record, Act.REFUSE, "it does not exist")
         return _begin_anew(record)
     if now.folder_gone:
         return Decision(record, Act.REFUSE, "it does not exist, and neither does its folder")
@@ -205,14 +204,20 @@ def _missing(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind) -
 
 
 def _changed(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind, why: str) -> Decision:
-    if policy is FilePolicy.KEEP and kind not in (Kind.DATABASE, *_DRAFTS):
+    if kind is Kind.LOCK_TABLE and record.carried:
+        if now.in_use:  # a new file would hide these readers from writers, and the old one lacks the job's
+            return Decision(record, Act.REFUSE, f"{why}; other processes use the database: wait for them")
+        return Decision(record, Act.REWRITE, f"{why}; it only lists the readers of a database")
+    if policy is FilePolicy.KEEP and kind not in (Kind.DATABASE, Kind.LOCK_TABLE, *_DRAFTS):
         return Decision(record, Act.KEEP, why)
-    if kind in (Kind.DATABASE, Kind.IDLE_SQLITE):
+    if kind is Kind.IDLE_SQLITE:
+        return Decision(record, Act.REFUSE, f"{why}; it is a SQLite database, and no transaction was open")
+    if kind in (Kind.DATABASE, Kind.LOCK_TABLE):
         why += "; it belongs to a database, which no longer fits the job's memory: restart the job"
         return Decision(record, Act.REFUSE, f"{why}, and take it with --stop next time")
     rewound = _rewind(record, now, kind, why)
     if policy is FilePolicy.REFUSE and rewound.act is not Act.REFUSE:
-        return Decision(record, Act.REFUSE, f"{why}; `--files rewind` {_REWINDING[rewound.act]}")
+        return Decision(record, Act.REFUSE, why)
     return rewound
 
 

@@ -13,11 +13,13 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.build_ids import build_id
 from cw_snapshot.snapshot.files.builds import LIBRARIES
 from cw_snapshot.snapshot.files.carried import on_tmpfs
+from cw_snapshot.snapshot.files.choices import with_choices
 from cw_snapshot.snapshot.files.evidence import digest, present_name
-from cw_snapshot.snapshot.files.kinds import SQLITE_MAGIC, Kind, kind_of
+from cw_snapshot.snapshot.files.kinds import HDF5_MAGIC, SQLITE_MAGIC, Kind, kind_of
 from cw_snapshot.snapshot.files.place_evidence import born
 from cw_snapshot.snapshot.files.records import FileRecord, by_path, is_volatile, lead
 from cw_snapshot.snapshot.files.rules import Act, Decision, FileNow, FilePolicy, decide
+from cw_snapshot.snapshot.files.use import databases, locks
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, Held, hold, look
 from cw_snapshot.snapshot.runtimes.additions import is_driver_file
@@ -66,12 +68,13 @@ def _found(record: FileRecord, file: Held) -> FileNow:
         return FileNow(True, mode=now.st_mode)
     if why := foreign(record, now):
         return FileNow(True, obstacle=why)
-    sqlite = False
+    head = b""
     if record.writable:
         with suppress(OSError), file.path.open("rb") as content:
-            sqlite = content.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
+            head = content.read(len(SQLITE_MAGIC))
     built = build_id(file.path) if record.build_id else ""
-    return FileNow(True, now.st_size, now.st_mode, now.st_mtime_ns, built, same_prefix(record, file), sqlite)
+    found = FileNow(True, now.st_size, now.st_mode, now.st_mtime_ns, built, same_prefix(record, file))
+    return replace(found, sqlite=head == SQLITE_MAGIC, hdf5=head.startswith(HDF5_MAGIC))
 
 
 def foreign(record: FileRecord, now: os.stat_result) -> str:
@@ -139,32 +142,60 @@ def decide_all(
     own_log: str = "",
     outputs: Collection[str] = (),
     root: Root = ROOT,
+    locked: Collection[str] | None = None,
 ) -> list[Decision]:
     """Decide about every file. All records of a file share its fate; the leading one comes first.
 
     :param redirect_to: folder of the copies that the job gets with FilePolicy.REDIRECT.
     :param own_log: path of the log that `run` gave the job.
     :param outputs: where the root's stdout and stderr go.
+    :param locked: the files that the job had locked, if the snapshot says so.
     """
-    groups, decisions = by_path(records), list[Decision]()
-    for group in groups.values():
-        first = lead(group)
+    groups = by_path(records)
+    seen = []
+    for first in map(lead, groups.values()):
         now = observe(first, root)
-        kind = kind_of(first, paths=groups, outputs=outputs, sqlite=now.sqlite)
-        decision = decide(
-            first, now, policy, Kind.OWN_LOG if first.path == own_log and first.append else kind
-        )
-        if isinstance(root, ContainerRoot):
-            decision = _in_container(decision, now)
-        decision = replace(decision, inode=now.inode)
-        if (
-            decision.act is Act.REDIRECT
-            and redirect_to
-            and (why := _taken(redirected(first, redirect_to), root))
-        ):
-            decision = Decision(first, Act.REFUSE, f"{why}; name another DIR")
-        decisions += [decision, *(replace(decision, record=r) for r in group if r is not first)]
-    return decisions
+        kind = kind_of(first, paths=groups, outputs=outputs, sqlite=now.sqlite, hdf5=now.hdf5, locked=locked)
+        kind = Kind.OWN_LOG if first.path == own_log and first.append else kind
+        seen.append((first, _with_other_users(first.path, now, kind, root), kind))
+
+    def under(choice: FilePolicy) -> list[Decision]:
+        return [_decide_one(first, now, choice, kind, redirect_to, root) for first, now, kind in seen]
+
+    leads = under(policy)
+    if any(decision.act is Act.REFUSE for decision in leads):
+        leads = with_choices(policy, {p: under(p) for p in FilePolicy}, [kind for *_, kind in seen])
+    return [
+        one
+        for decision, group in zip(leads, groups.values(), strict=True)
+        for one in (decision, *(replace(decision, record=r) for r in group if r is not decision.record))
+    ]
+
+
+def _with_other_users(path: str, now: FileNow, kind: Kind, root: Root) -> FileNow:
+    """Add what other users of a database have done to it."""
+    if kind is Kind.LOCK_TABLE and now.exists and not (now.obstacle or now.other_kind):
+        return replace(now, in_use=locks.in_use(path, root))
+    replaced = kind is Kind.DATABASE and not now.exists and databases.is_manifest(path)
+    if replaced and _leads_somewhere(Path(path).with_name("CURRENT"), root):
+        why = "it is gone; its database has been opened since, and no longer fits the job's memory"
+        return replace(now, obstacle=f"{why}: restart the job")
+    return now
+
+
+def _decide_one(
+    record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind, redirect_to: Path | None, root: Root
+) -> Decision:
+    decision = decide(record, now, policy, kind)
+    if isinstance(root, ContainerRoot):
+        decision = _in_container(decision, now)
+    if (
+        decision.act is Act.REDIRECT
+        and redirect_to
+        and (why := _taken(redirected(record, redirect_to), root))
+    ):
+        return Decision(record, Act.REFUSE, f"{why}; name another DIR")
+    return replace(decision, inode=now.inode)
 
 
 def _in_container(decision: Decision, now: FileNow) -> Decision:

@@ -167,7 +167,7 @@ class Departure:
         with self._copying():
             self._last.dump(self._start_flow)
             self._flow = _begin(partial(self._finish_flow, self._flow))
-            cargo, sockets = self._last.cargo(self._await(self._layouts), self._first.records)
+            cargo, sockets = self._last.cargo(self._await(self._layouts), self._first)
             if not self._baseline.covers(self._last.tree):
                 self._await(self._changes)  # the destination needs the new processes' shares first
             self._await(_begin(partial(self._tell, cargo.to_message(Kind.LAST_SKELETON))))

@@ -70,7 +70,7 @@ class FirstDump(_Dump):
     def cargo(self) -> Cargo:
         """The skeleton by which the destination checks files and lays out memory. It is never restored."""
         assert self._root_facts is not None
-        carried = self._files.carry(self._images, (), self._root_facts)
+        carried = self._files.carry(self._images, (), self._root_facts, self.tree)
         self._files.complete(self._root_facts)
         # The last dump numbers its streams anew.
         self.records = [replace(r, carried=r.carried and f"first/{r.carried}") for r in self._files.records]
@@ -111,16 +111,15 @@ class LastDump(_Dump):
     def _read_while_stopped(self) -> None:
         """:meth:`cargo` does that."""
 
-    def cargo(
-        self, layouts: Mapping[int, Layout], earlier: Sequence[FileRecord]
-    ) -> tuple[Cargo, list[dict[str, Any]]]:
+    def cargo(self, layouts: Mapping[int, Layout], first: FirstDump) -> tuple[Cargo, list[dict[str, Any]]]:
         """The skeleton to restore, and its sockets as they are on the wire."""
         assert self._root_facts is not None
         for ns_pid, layout in layouts.items():
             seen = self._foresight.get(ns_pid)
             vm_flags.correct(self._images, ns_pid, seen.flags if seen else {}, layout.flags)
         self._read_files({path for layout in layouts.values() for path in layout.files_written})
-        carried = self._files.since(earlier, self._images, self._root_facts)
+        self._files.is_own_folder = first._files.is_own_folder
+        carried = self._files.since(first.records, self._images, self._root_facts)
         self.notes += mended_images.at_leisure(self._images)
         sockets = moved.on_the_wire(self._images, self.tree.root.pid)
         return Cargo(self._describe(self._files.records), read_images(self._images), carried), sockets

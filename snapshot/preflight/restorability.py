@@ -26,6 +26,8 @@ from cw_snapshot.snapshot.files.place_evidence import Need, Place
 from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, is_volatile, leading
 from cw_snapshot.snapshot.files.rules import Act, FileNow, FilePolicy, decide
 from cw_snapshot.snapshot.files.survey import observe, outputs_of
+from cw_snapshot.snapshot.files.use import databases
+from cw_snapshot.snapshot.files.use.temporary import TemporaryFolders
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
@@ -35,6 +37,8 @@ from cw_snapshot.snapshot.runtimes import finding
 
 NOT_RESTORABLE = "not-restorable"
 """Code of the findings for which `take --stop` leaves the job alive."""
+_IDLE_SQLITE = "database:idle"
+"""Its code is `database` too."""
 
 _WARNINGS = {
     NOT_RESTORABLE: (
@@ -48,6 +52,10 @@ _WARNINGS = {
     "database": (
         "the job has a database open: a restore is refused once the database has changed",
         "take it with --stop",
+    ),
+    _IDLE_SQLITE: (
+        "the job has a SQLite database open: once that has changed, a restore needs `--files keep`",
+        "if the job must not repeat transactions, take it with --stop",
     ),
     "written-in-place": (
         "the job can overwrite a file that is too large to carry: once it has, no restore can rewind it",
@@ -69,22 +77,32 @@ def findings(
     files: Sequence[FileRecord],
     places: Sequence[Place],
     root: Root,
-    outputs: Collection[str],
+    job: describe.RootFacts,
+    locked: Collection[str],
     *,
     goes_on: bool,
 ) -> list[Finding]:
     """Warnings about a snapshot's files and folders.
 
     :param root: our path to the job's file system root.
-    :param outputs: where the root's stdout and stderr go.
+    :param locked: the files that the job has locked.
     :param goes_on: the job keeps running after the take.
     """
     paths = {record.path for record in files}
-    found = [each for r in leading(files) for each in _about_file(r, root, paths, outputs, goes_on)]
+    outputs, found = outputs_of(job.stdio), list[tuple[str, str]]()
+    for record in leading(files):
+        now = observe(replace(record, digest=""), root)  # it was digested a moment ago
+        kind = kind_of(record, paths=paths, outputs=outputs, sqlite=now.sqlite, hdf5=now.hdf5, locked=locked)
+        only_read = kind is Kind.LOCK_TABLE or (
+            kind in (Kind.DATABASE, Kind.IDLE_SQLITE) and not databases.is_written(record, files, job.began)
+        )
+        found += _about_file(record, now, kind, root, goes_on=goes_on, only_read=only_read)
     found += [
         ("volatile-files", f"{place.entries} file(s) in {place.path}")
         for place in places
-        if place.volatile and (place.entries or place_restore.decide(place, None)[0] is Act.REFUSE)
+        if place.volatile
+        and not place.guessed
+        and (place.entries or place_restore.decide(place, None)[0] is Act.REFUSE)
     ]
     for place in places:
         try:
@@ -94,17 +112,15 @@ def findings(
         except OSError:  # what the running job removes, a restore recreates or reports
             continue
     return [
-        Finding(code, Severity.WARNING, _WARNINGS[code][0], evidence, _WARNINGS[code][1])
+        Finding(code.partition(":")[0], Severity.WARNING, _WARNINGS[code][0], evidence, _WARNINGS[code][1])
         for code, evidence in found
     ]
 
 
 def _about_file(
-    record: FileRecord, root: Root, paths: Collection[str], outputs: Collection[str], goes_on: bool
+    record: FileRecord, now: FileNow, kind: Kind, root: Root, *, goes_on: bool, only_read: bool
 ) -> Iterator[tuple[str, str]]:
     """Codes and evidence."""
-    now = observe(replace(record, digest=""), root)  # it was digested a moment ago
-    kind = kind_of(record, paths=paths, outputs=outputs, sqlite=now.sqlite)
     if not (record.writable and now.exists and (goes_on or record.carried)):
         if now.mtime_ns != record.mtime_ns:
             now = observe(record, root)
@@ -114,10 +130,10 @@ def _about_file(
             return
     if is_volatile(record.path) and decide(record, FileNow(False), FilePolicy.REFUSE, kind).act is Act.REFUSE:
         yield "volatile-files", f"{record.path}, {record.size} bytes"
-    if not goes_on or not record.writable:
+    if not goes_on or not record.writable or only_read:
         return
     if kind in (Kind.DATABASE, Kind.IDLE_SQLITE):
-        yield "database", record.path
+        yield "database" if kind is Kind.DATABASE else _IDLE_SQLITE, record.path
     elif kind is Kind.IN_DRAFT_FOLDER or (kind is Kind.DRAFT and not record.carried):
         yield "half-written", f"{record.path}, {record.size} bytes"
     elif kind is Kind.PLAIN and record.sequential and not (record.carried or record.append):
@@ -157,18 +173,21 @@ def about_machine(criu: Criu) -> list[Finding]:
 
 def foreseen(tree: Tree, *, goes_on: bool) -> list[Finding]:
     """The :func:`findings` that a take would have, as far as /proc shows them. Nothing is stopped."""
-    files, places = list[FileRecord](), list[Place]()
+    files, places, locked = list[FileRecord](), list[Place](), set[str]()
     container, facts = finding.of_pid(tree.root.pid), describe.root_facts(tree.root)
     root = ContainerRoot(tree.root.pid, container.upper) if container else root_folder(tree.root.pid)
     for member in tree.living:
         with suppress(procfs.ProcessGoneError, OSError):
-            files += _open_files(member.pid, facts.began if goes_on else math.inf)
+            files += _open_files(member.pid, facts.began if goes_on else math.inf, locked)
             folder = procfs.PROC / str(member.pid) / "cwd"
             if folder.stat().st_nlink:
                 places.append(Place(os.readlink(folder), Need.FOLDER))
+    mappings = {record.path: record for record in files if record.mapped}
+    files = [mappings.get(record.path, record) for record in files]
     files = _as_carried(files, file_evidence.carried_at_stop(files, tmpfs_below(root)))
     files = _as_carried(files, file_evidence.carried_later(files))
-    places = [*place_evidence.temporary(facts.tmpdir, root, facts.began, facts.uid), *places]
+    folders = TemporaryFolders(facts.tmpdir, root, facts.began, facts.uid, {})
+    places = [*folders.find((r.path for r in files), [member.pid for member in tree.living]), *places]
     places = place_evidence.read(places, root, facts.began, files)
     if isinstance(root, ContainerRoot):
         own = areas.of_container(root)
@@ -176,7 +195,7 @@ def foreseen(tree: Tree, *, goes_on: bool) -> list[Finding]:
             [r for r in files if not own.cover(r.path)],
             [p for p in places if not own.cover(p.path)],
         )
-    found = findings(files, places, root, outputs_of(facts.stdio), goes_on=goes_on)
+    found = findings(files, places, root, facts, locked, goes_on=goes_on) + folders.findings
     return [f for f in found if f.code != NOT_RESTORABLE]  # a running job keeps changing
 
 
@@ -185,7 +204,8 @@ def _as_carried(files: Sequence[FileRecord], chosen: Sequence[FileRecord]) -> li
     return [replace(record, carried="planned") if record.path in paths else record for record in files]
 
 
-def _open_files(pid: int, quiet_before: float) -> Iterator[FileRecord]:
+def _open_files(pid: int, quiet_before: float, locked: set[str]) -> Iterator[FileRecord]:
+    """:param locked: receives the paths of those that the process has locked."""
     base = procfs.PROC / str(pid)
 
     def record(name: str, link: Path, flags: int, pos: int, mapped: bool) -> Iterator[FileRecord]:
@@ -200,7 +220,9 @@ def _open_files(pid: int, quiet_before: float) -> Iterator[FileRecord]:
         with suppress(OSError):  # closed meanwhile
             for found in record(d.target, base / "fd" / str(d.fd), 0, 0, False):
                 # After the size, so that a writer is still at the end. "pos: N flags: N" (proc_pid_fdinfo(5))
-                _, pos, _, flags, *_ = (base / "fdinfo" / str(d.fd)).read_bytes().split()
+                _, pos, _, flags, *more = (base / "fdinfo" / str(d.fd)).read_bytes().split()
+                if b"lock:" in more:
+                    locked.add(found.path)
                 yield replace(found, flags=int(flags, 8), pos=int(pos))
     for m in procfs.mappings(pid):
         with suppress(OSError):

@@ -105,14 +105,23 @@ def test_a_folder_of_others_is_not_made_up(engine: Engine, top: Path) -> None:
 
 
 def test_a_temporary_folder_that_the_job_only_remembers(engine: Engine, top: Path) -> None:
-    code = "import tempfile, time; print(tempfile.mkdtemp(), flush=True); time.sleep(600)"
+    code = """import os, tempfile, time
+home = tempfile.mkdtemp(prefix="worker-"); os.umask(0); os.makedirs(home + "/attempt/0", 0o750)
+print(home, flush=True); time.sleep(600)"""
     engine.job("job", ["env", f"TMPDIR={top}", sys.executable, "-c", code])
     folder = Path(eventually("it is there", lambda: engine.log("job"))[0])
+    neighbour = Path(tempfile.mkdtemp(prefix="tmp", dir=top))
+    (neighbour / "data").touch()
     for _ in range(2):  # the second time the folder is older than the processes
-        engine.take("job", "--stop")
-        folder.rmdir()
+        assert not [f for f in engine.take("job", "--stop")["findings"] if neighbour.name in f["evidence"]]
+        shutil.rmtree(folder)
+        shutil.rmtree(neighbour, ignore_errors=True)
         engine.restore("latest:job")
         assert stat.S_IMODE(folder.stat().st_mode) == 0o700
+        assert stat.S_IMODE((folder / "attempt" / "0").stat().st_mode) == 0o750
+        assert not neighbour.exists()
+    (folder / "attempt" / "spilled").touch()
+    assert f"1 file(s) in {folder}/attempt" in [f["evidence"] for f in engine.plan("job")["findings"]]
 
 
 def test_a_manager_of_multiprocessing(engine: Engine) -> None:

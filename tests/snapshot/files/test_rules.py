@@ -105,18 +105,6 @@ RECORDS = (READ, WRITE, APPEND, MAPPED, CARRIED, replace(WRITE, pos=7), replace(
 CHANGES = (GROWN, OVERWRITTEN, UNKNOWN, replace(UNKNOWN, size=0), replace(UNKNOWN, size=150))
 
 
-def test_a_refusal_recommends_only_what_works_and_loses_nothing() -> None:
-    recommended = 0
-    for record, now, kind, policy in product(RECORDS, (*CHANGES, GONE), Kind, FilePolicy):
-        why = decide(record, now, policy, kind).why
-        assert "keep" not in why
-        if "--files rewind" in why:
-            recommended += 1
-            act = decide(record, now, FilePolicy.REWIND, kind).act
-            assert act in (Act.REWIND, Act.REWRITE) or (kind is Kind.LOG and act is not Act.REFUSE)
-    assert recommended
-
-
 def test_no_choice_continues_on_a_changed_database_or_keeps_a_changed_draft() -> None:
     for record, now, policy in product(RECORDS, CHANGES, FilePolicy):
         assert decide(record, now, policy, Kind.DATABASE).act is Act.REFUSE

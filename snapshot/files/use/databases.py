@@ -1,0 +1,87 @@
+"""Recognizing the files of databases by how a job has them open, mapped and locked. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+from posixpath import basename, dirname, join
+
+from cw_snapshot.snapshot.files.records import FileRecord
+
+_SQLITE_COMPANIONS = ("-wal", "-shm", "-journal")
+_COMMON_NAME = re.compile(r"\.(db|sqlite3?|duckdb|mdb|wal)$|/MANIFEST-\d+$")
+"""Any file may be called so. A store that spans files locks one of them, or a file beside them."""
+_OF_A_SERVER = re.compile(
+    r"""\.(ibd|wt|aof)$  # InnoDB, WiredTiger, Redis
+    | /pg_(wal|xact)/[0-9A-F]+$ | /base/\d+/\d{3,}(_fsm|_vm|\.\d+)?$  # PostgreSQL""",
+    re.VERBOSE,
+)
+"""These hold no lock near their files, so only the name tells."""
+_MANIFEST = re.compile(r"MANIFEST-\d+")
+_LEVELDB_LOG = re.compile(r"\d+\.log")
+_LEVELDB_TABLES = (".ldb", ".sst")
+_LOCK_FILE_BYTES = 128
+"""A locked file up to this size is no store: it names the holder of the lock."""
+
+
+def _lock_tables(path: str) -> list[str]:
+    """Where SQLite and LMDB keep the table of a data file's readers."""
+    beside = [join(dirname(path), "lock.mdb")] if basename(path) == "data.mdb" else []
+    return [f"{path}-shm", f"{path}-lock", *beside]
+
+
+def is_lock_table(record: FileRecord, paths: Collection[str], locked: Collection[str]) -> bool:
+    """Whether the job maps and locks a file as the table of readers of another one that it has open."""
+    path = record.path
+    candidates = (path.rpartition("-")[0], join(dirname(path), "data.mdb"))
+    return (
+        record.mapped
+        and path in locked
+        and any(data in paths and path in _lock_tables(data) for data in candidates)
+    )
+
+
+def has_companion(path: str, paths: Collection[str], locked: Collection[str]) -> bool:
+    """Whether it is a data file whose journal or lock table is open too, or such a journal."""
+    return (
+        (path.endswith(_SQLITE_COMPANIONS) and path.rpartition("-")[0] in paths)
+        or any(path + end in paths for end in _SQLITE_COMPANIONS)
+        or any(table in locked for table in _lock_tables(path))
+    )
+
+
+def is_named_so(path: str, paths: Collection[str], locked: Collection[str] | None) -> bool:
+    """Whether it has a database's name, and the job's locks don't contradict that.
+
+    :param locked: None if the locks are not known.
+    """
+    folder = dirname(path)
+    if _OF_A_SERVER.search(path):
+        return True
+    if _LEVELDB_LOG.fullmatch(basename(path)):
+        return any(is_manifest(other) and dirname(other) == folder for other in paths)
+    return bool(_COMMON_NAME.search(path)) and (locked is None or folder in map(dirname, locked))
+
+
+def is_used_so(record: FileRecord, locked: Collection[str]) -> bool:
+    """Whether the job locks it and writes it in place."""
+    return record.path in locked and not record.sequential and record.size > _LOCK_FILE_BYTES
+
+
+def is_manifest(path: str) -> bool:
+    """Whether it is LevelDB's or RocksDB's list of files. Whoever opens the store replaces it."""
+    return bool(_MANIFEST.fullmatch(basename(path)))
+
+
+def is_written(record: FileRecord, files: Iterable[FileRecord], began: float) -> bool:
+    """Whether data has gone into a database's file since the job began. Many programs open for writing what
+    they only read.
+
+    :param files: all the job's files.
+    :param began: in seconds since 1970.
+    """
+    changed = [record]
+    if is_manifest(record.path):
+        folder = dirname(record.path)
+        changed = [r for r in files if r.path.endswith(_LEVELDB_TABLES) and dirname(r.path) == folder]
+    return any(r.size and r.mtime_ns / 1e9 >= began for r in changed)

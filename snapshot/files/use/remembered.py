@@ -1,0 +1,60 @@
+"""Finding out which of some random names a running job knows, by searching its memory.
+
+Nothing else tells the job's temporary folders from those of its user's other jobs.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.pagemap import Pagemap
+
+_BUDGET_BYTES = 1 << 30
+"""Bytes of memory times names: about half a second."""
+_PIECE_BYTES = 1 << 20
+_LOOK_BYTES = 1 << 30
+"""Of address space, in one look at the pagemap."""
+_LOOK_COST = 512
+"""A look costs as much as searching this fraction of its range: the pagemap has 8 bytes for a page."""
+_NAME_MAX = 255
+
+
+def search(
+    pids: Collection[int], names: Collection[str], budget: int = _BUDGET_BYTES
+) -> tuple[set[str], bool]:
+    """The names that are in the private memory of these processes, and whether all of it was searched.
+
+    Small mappings come first: strings are there, and tensors are not.
+    """
+    wanted, found, complete = {os.fsencode(name) for name in names}, set[str](), bool(pids)
+    mappings: list[tuple[int, int, int]] = []
+    for pid in pids if wanted else ():
+        with suppress(procfs.ProcessGoneError):
+            mappings += [(m.size, pid, m.start) for m in procfs.mappings(pid) if m.private and "w" in m.perms]
+    for size, pid, start in sorted(mappings):
+        try:
+            for cost, piece in _pieces(pid, start, start + size):
+                if (budget := budget - cost * len(wanted)) < 0:
+                    return found, False
+                here = {name for name in wanted if name in piece}
+                found.update(map(os.fsdecode, here))
+                if not (wanted := wanted - here):
+                    return found, True
+        except (OSError, procfs.ProcessGoneError):  # it runs on
+            complete = False
+    return found, complete
+
+
+def _pieces(pid: int, start: int, end: int) -> Iterator[tuple[int, bytes]]:
+    """The written pages of a range, in overlapping pieces with their cost. No other page is faulted in."""
+    with Pagemap(pid) as pagemap, (procfs.PROC / str(pid) / "mem").open("rb", buffering=0) as memory:
+        for low in range(start, end, _LOOK_BYTES):
+            high = min(end, low + _LOOK_BYTES)
+            yield (high - low) // _LOOK_COST, b""
+            for first, size in pagemap.private_pages(low, high):
+                for at in range(first, first + size, _PIECE_BYTES):
+                    count = min(_PIECE_BYTES + _NAME_MAX, first + size - at)
+                    yield count, os.pread(memory.fileno(), count, at)

@@ -1,0 +1,138 @@
+"""What a job does with a file decides its kind, and a refusal names the choices that work."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cw_snapshot.snapshot.files.choices import with_choices
+from cw_snapshot.snapshot.files.kinds import Kind, kind_of
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.rules import Act, FileNow, FilePolicy, decide
+from cw_snapshot.snapshot.files.survey import decide_all
+from cw_snapshot.snapshot.files.use import remembered, temporary
+from cw_snapshot.snapshot.files.use.temporary import TemporaryFolders
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
+from tests.snapshot.files.test_rules import CHANGES, GONE, GROWN, OVERWRITTEN, RECORDS, WRITE
+
+AT_END = replace(WRITE, size=8192, pos=8192)
+IN_PLACE = replace(AT_END, flags=os.O_RDWR, pos=0)
+TABLE = replace(IN_PLACE, mapped=True, carried="file/0")
+
+
+@pytest.mark.parametrize(
+    ("record", "path", "facts", "kind"),
+    [
+        (IN_PLACE, "/a/store", {"locked": ["/a/store"]}, Kind.DATABASE),
+        (IN_PLACE, "/a/store", {"locked": ["/a/job.lock"]}, Kind.PLAIN),
+        (IN_PLACE, "/a/store", {"locked": ["/a/store"], "hdf5": True}, Kind.PLAIN),
+        (replace(IN_PLACE, size=6), "/a/pid", {"locked": ["/a/pid"]}, Kind.PLAIN),
+        (AT_END, "/a/run.log", {"locked": ["/a/run.log"]}, Kind.LOG),
+        (replace(AT_END, flags=os.O_RDWR), "/a/run.log", {}, Kind.PLAIN),
+        (replace(AT_END, flags=os.O_RDWR | os.O_APPEND), "/a/run.log", {}, Kind.LOG),
+        (AT_END, "/a/scores.db", {}, Kind.PLAIN),
+        (AT_END, "/a/scores.db", {"locked": None}, Kind.DATABASE),
+        (AT_END, "/a/MANIFEST-1", {"locked": ["/b/LOCK"]}, Kind.PLAIN),
+        (AT_END, "/a/MANIFEST-1", {"locked": ["/a/LOCK"]}, Kind.DATABASE),
+        (IN_PLACE, "/a/history", {"sqlite": True}, Kind.IDLE_SQLITE),
+        (IN_PLACE, "/a/history", {"sqlite": True, "locked": ["/a/history"]}, Kind.DATABASE),
+        (TABLE, "/a/lock.mdb", {"paths": ["/a/data.mdb"], "locked": ["/a/lock.mdb"]}, Kind.LOCK_TABLE),
+        (TABLE, "/a/lock.mdb", {"locked": ["/a/lock.mdb"]}, Kind.DATABASE),
+        (TABLE, "/a/set-lock", {"paths": ["/a/set"], "locked": ["/a/set-lock"]}, Kind.LOCK_TABLE),
+        (TABLE, "/a/set-lock", {"paths": ["/a/set"]}, Kind.PLAIN),
+        (IN_PLACE, "/a/set", {"locked": ["/a/set-lock"]}, Kind.DATABASE),
+    ],
+)
+def test_use_decides(record: FileRecord, path: str, facts: dict[str, Any], kind: Kind) -> None:
+    facts = {"paths": [], "outputs": [], "sqlite": False, "locked": [], **facts}
+    assert kind_of(replace(record, path=path), **facts) is kind
+
+
+def refusals(policy: FilePolicy, *files: tuple[FileRecord, FileNow, Kind]) -> list[str]:
+    outcomes = {p: [decide(record, now, p, kind) for record, now, kind in files] for p in FilePolicy}
+    return [d.why for d in with_choices(policy, outcomes, [kind for *_, kind in files])]
+
+
+def test_a_refusal_names_exactly_the_choices_that_work() -> None:
+    named = set()
+    for record, now, kind, policy in product(RECORDS, (*CHANGES, GONE), Kind, FilePolicy):
+        if decide(record, now, policy, kind).act is Act.REFUSE:
+            (why,) = refusals(policy, (record, now, kind))
+            for choice in FilePolicy:
+                works = decide(record, now, choice, kind).act is not Act.REFUSE
+                if choice is FilePolicy.REDIRECT:
+                    works &= kind in (Kind.PLAIN, Kind.LOG, Kind.OWN_LOG, Kind.LOCK_TABLE)
+                assert (f"--files {choice.value}" in why) == (works and choice is not FilePolicy.REFUSE), why
+                named |= {choice} if works else set()
+    assert named >= {FilePolicy.REWIND, FilePolicy.KEEP, FilePolicy.REDIRECT}
+
+
+def test_a_choice_that_another_file_refuses_is_not_named() -> None:
+    output = (WRITE, GROWN, Kind.PLAIN)
+    assert "--files rewind" in refusals(FilePolicy.REFUSE, output)[0]
+    for why in refusals(FilePolicy.REFUSE, output, (WRITE, OVERWRITTEN, Kind.IDLE_SQLITE)):
+        assert why.count("--files") == 1 and "--files keep" in why
+
+
+def test_a_manifest_that_a_later_user_has_replaced_is_not_recreated(tmp_path: Path) -> None:
+    manifest = replace(WRITE, path=f"{tmp_path}/MANIFEST-000004", carried="file/0")
+    locked = [f"{tmp_path}/LOCK"]
+    assert decide_all([manifest], FilePolicy.REWIND, locked=locked)[0].act is Act.CREATE
+    (tmp_path / "CURRENT").write_text("MANIFEST-000007\n")
+    assert decide_all([manifest], FilePolicy.REWIND, locked=locked)[0].act is Act.REFUSE
+
+
+@pytest.fixture
+def top() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(dir="/tmp") as made:
+        yield Path(made)
+
+
+def folders(top: Path, began: float = 0.0, uid: int = os.getuid()) -> TemporaryFolders:
+    return TemporaryFolders(str(top), ROOT, began, uid, {})
+
+
+def test_the_memory_of_a_job_tells_its_folders_from_a_neighbour_s(top: Path) -> None:
+    (top / "scratch").mkdir()
+    code = (
+        "import sys, tempfile; kept = [tempfile.mkdtemp(dir=d) for d in sys.argv[1:]]; print(*kept); input()"
+    )
+    command = [sys.executable, "-u", "-c", code, top, top / "scratch"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as job:
+        own = job.stdout.readline().split()
+        other = tempfile.mkdtemp(dir=top)
+        search, held = folders(top), [f"{top}/scratch/worker.dirlock"]
+        for pids in ([job.pid], []):  # the pause of a move has no time for a second search
+            assert {(p.path, p.guessed) for p in search.find(held, pids)} == {(path, False) for path in own}
+        assert remembered.search([job.pid], [Path(other).name], budget=4096) == (set(), False)
+        job.communicate("\n")
+    assert {(p.path, p.guessed) for p in folders(top).find([], [])} == {(own[0], True), (other, True)}
+
+
+def test_links_old_folders_and_other_users_folders_are_left_out(top: Path) -> None:
+    (top / "private").mkdir(0o700)
+    (top / "public").mkdir(0o755)
+    (top / "link").symlink_to("private")
+    (top / "private" / "out").symlink_to("/usr")
+    assert [place.path for place in folders(top).find([], [])] == [f"{top}/private"]
+    assert folders(top, began=time.time() + 60).find([], []) == []
+    assert folders(top, uid=os.getuid() + 1).find([], []) == []
+
+
+def test_the_search_of_a_crowded_folder_ends_and_says_so(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(temporary, "MOST_NAMES", 50)
+    for _ in range(20):
+        tempfile.mkdtemp(dir=top)
+    search = folders(top)
+    assert len(search.find([], [])) == 5
+    assert [finding.evidence for finding in search.findings] == [str(top)]
