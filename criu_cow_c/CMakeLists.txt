@@ -2,6 +2,7 @@
 # its exit hook makes the shadows. One file at one path, so that both are one instance. It has
 # a folder of its own because criu loads every .so of CRIU_LIBS_DIR.
 add_library(cw_cow MODULE mask_scan.c mask_read.c mask_ranges.c old_kernel.c vmflags.c timers.c links.c nft_context.c pending_trap.c criu_compat.c mptcp.c rlimits.c tty_queues.c plugin.c rewind.c shadow.c inject.c journal.c tasks.c env.c)
+target_sources(cw_cow PRIVATE orphans.c orphans_dump.c)
 set_target_properties(cw_cow PROPERTIES PREFIX "")
 install(TARGETS cw_cow LIBRARY DESTINATION cw_snapshot/native/criu-plugins)
 
@@ -10,6 +11,12 @@ add_library(cw_adopt MODULE adopt.c adopt_kdat.c tasks.c)
 set_target_properties(cw_adopt PROPERTIES PREFIX "")
 target_link_libraries(cw_adopt PRIVATE ${CMAKE_DL_LIBS})
 install(TARGETS cw_adopt LIBRARY DESTINATION cw_snapshot/native)
+
+# Preloaded into every restoring criu.
+add_library(cw_orphans MODULE orphans_restore.c orphans.c tasks.c env.c)
+set_target_properties(cw_orphans PROPERTIES PREFIX "")
+target_link_libraries(cw_orphans PRIVATE ${CMAKE_DL_LIBS})
+install(TARGETS cw_orphans LIBRARY DESTINATION cw_snapshot/native)
 
 # For containers: preloaded into the criu that dumps, and into the one that restores, whose only plugin it is.
 add_library(cw_outside MODULE outside.c)

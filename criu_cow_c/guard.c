@@ -247,7 +247,7 @@ static int repair_from_journal(const struct cw_plan *plan, struct cw_pids *tree,
 	int harmed = cw_repair_tasks(&journal, plan->space, plan->criu.starttime, tree) < 0;
 	/* List the tree again, without the killed processes. */
 	tree->count = 0;
-	harmed |= lives && cw_tree(plan->root.pid, tree);
+	harmed |= lives && cw_plan_tree(plan, tree);
 	journal.head->criu_run_id[sizeof(journal.head->criu_run_id) - 1] = 0;
 	if (!plan->went)
 		delete_table(plan, journal.head->criu_run_id);
@@ -262,7 +262,7 @@ static int repair_take(const char *folder, struct cw_plan *plan)
 	/* A job that has ended may have left shadows and a table. */
 	int lives = cw_is(plan->root.pid, plan->root.starttime);
 
-	if (lives && cw_tree(plan->root.pid, &tree))
+	if (lives && cw_plan_tree(plan, &tree))
 		return FAILED;
 	harmed |= repair_from_journal(plan, &tree, lives);
 	if (!plan->went)

@@ -64,6 +64,8 @@ static int read_line(const char *line, struct cw_plan *plan)
 		return sscanf(words, "%127s", plan->lock_table) == 1 ? 0 : -1;
 	if (!strcmp(key, "stopped"))
 		return sscanf(words, "%d", &pid) == 1 ? cw_pids_add(&plan->stopped_before, pid) : -1;
+	if (!strcmp(key, "orphan"))
+		return sscanf(words, "%d", &pid) == 1 ? cw_pids_add(&plan->orphans, pid) : -1;
 	if (!strcmp(key, "went"))
 		return plan->went = 1, plan->pause_ms = plan->deadline_ms = 0, 0;
 	return 0; /* from a newer writer */
@@ -92,7 +94,7 @@ int cw_plan_read(const char *folder, struct cw_plan *plan)
 	FILE *file = fopen(path, "re");
 	if (!file)
 		return -1;
-	plan->stopped_before.count = 0;
+	plan->stopped_before.count = plan->orphans.count = 0;
 	plan->sockets = 0;
 	while (!bad && fgets(line, sizeof(line), file)) {
 		/* An unterminated line is still being written. */
@@ -113,6 +115,20 @@ int cw_plan_read(const char *folder, struct cw_plan *plan)
 int cw_plan_stopped_before(const struct cw_plan *plan, pid_t pid)
 {
 	return cw_pids_has(&plan->stopped_before, pid);
+}
+
+int cw_plan_tree(const struct cw_plan *plan, struct cw_pids *tree)
+{
+	struct cw_stat root, orphan;
+	int err = cw_tree(plan->root.pid, tree);
+
+	for (size_t i = 0; !err && i < plan->orphans.count; i++) {
+		pid_t pid = plan->orphans.pid[i];
+		if (!cw_pids_has(tree, pid) && !cw_stat(plan->root.pid, &root) && !cw_stat(pid, &orphan) &&
+		    orphan.ppid == root.ppid)
+			err = cw_tree(pid, tree);
+	}
+	return err;
 }
 
 void cw_plan_went(const char *folder)

@@ -34,6 +34,7 @@ struct cw_plan {
 	char lock_table[128]; /* in a move: the name of our own */
 	int journal, netns; /* descriptors, -1 = none; opened by the first read */
 	struct cw_pids stopped_before;
+	struct cw_pids orphans; /* siblings of the root that belong to the tree */
 };
 
 #define CW_PLAN_NONE { .journal = -1, .netns = -1 }
@@ -43,6 +44,9 @@ struct cw_plan {
 int cw_plan_read(const char *folder, struct cw_plan *plan);
 
 int cw_plan_stopped_before(const struct cw_plan *plan, pid_t pid);
+
+/* As cw_tree(), for the root and its orphans. */
+int cw_plan_tree(const struct cw_plan *plan, struct cw_pids *tree);
 
 /* Record that the job runs: another take may start during the cleanup. */
 void cw_plan_went(const char *folder);

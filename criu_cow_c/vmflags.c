@@ -2,6 +2,7 @@
 #include "vmflags.h"
 
 #include "env.h"
+#include "orphans.h"
 #include "timers.h"
 
 #include <errno.h>
@@ -150,5 +151,6 @@ __attribute__((visibility("default"))) int openat64(int dirfd, const char *path,
 	}
 	if (cw_active())
 		cw_settle_timer(path);
-	return (int)syscall(SYS_openat, dirfd, path, flags, mode);
+	int fd = (int)syscall(SYS_openat, dirfd, path, flags, mode);
+	return fd >= 0 && cw_active() && cw_may_show_orphans(path) ? cw_show_orphans(pid_of_proc_dir(dirfd), path, fd) : fd;
 }

@@ -150,6 +150,10 @@ class Guard:
         """Record a task that somebody else stopped and that must stay stopped."""
         self._file.write(f"stopped {pid}\n")
 
+    def orphan(self, pid: int) -> None:
+        """Record a process of the tree that is a sibling of its root."""
+        self._file.write(f"orphan {pid}\n")
+
     def speaks_by(self, *sockets: int) -> None:
         """Name the sockets on which criu waits for us. The guard shuts them down when it takes over."""
         for fd in sockets:
@@ -304,7 +308,7 @@ def stop_guarded(tree: Tree, guard: Guard | None, limits: Limits, times: PauseTi
             guard.deadlines(limits.pause, limits.pause + 2 * limits.give_up)
         times.begin = time.monotonic()
         try:
-            stopped = trees.stop(tree, limits.stop, guard.stopped_before)
+            stopped = trees.stop(tree, limits.stop, guard.stopped_before, guard.orphan)
         except trees.StopTimeoutError:
             guard.refuse_if_acted()
             if not (tries := tries - 1):

@@ -16,13 +16,13 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.criu.options import NO_BREAKPOINTS
 from cw_snapshot.snapshot.criu.session import CriuSession, RestoringCriuDiedError
 from cw_snapshot.snapshot.kernel import procfs, tree, trusted_paths
 from cw_snapshot.snapshot.kernel.architecture import ARM
-from cw_snapshot.snapshot.native import adoption_library, inside_library, program
+from cw_snapshot.snapshot.native import adoption_library, inside_library, orphans_library, program
 
 OFFERED_STDIO = 100
 """Descriptors 100-102 of a restorer are stdin, stdout and stderr for criu's inherit_fd."""
@@ -203,7 +203,6 @@ def start_restorer(
         preload: Path | str | None = None
         if ARM:  # criu_cow_c/sve.h
             preload = adoption_library()
-            told["CW_IMAGES"] = str(images_fd)
         if steps is not None:
             preload = adoption_library()
             told |= {"CW_ADOPT": str(steps), "CW_ADOPT_KDAT": str(folder.parent)}
@@ -214,7 +213,8 @@ def start_restorer(
             for option, given in container.items():
                 options.append(f"--{option}={','.join(map(str, given))}")
                 fds += given
-        command = criu.command("swrk", str(theirs.fileno()), preload=preload)
+        told["CW_IMAGES"] = str(images_fd)
+        command = criu.command("swrk", str(theirs.fileno()), preload=f"{orphans_library()}:{preload or ''}")
         session = CriuSession(
             ours, what="restore the job", log=folder / "restore.log", death=RestoringCriuDiedError
         )
@@ -227,14 +227,23 @@ def start_restorer(
         os.close(images_fd)
 
 
-def stopped_tree(launched: Launched, root: int, limit: timedelta) -> tree.Tree:
-    """Wait until the tasks that criu has released are stopped. `root` is a pid in their namespace.
+def restored_tree(launched: Launched, folder: Path) -> tree.Tree:
+    """The tasks that criu has made from the images in `folder`. criu itself may still be their sibling."""
+    adopted = []
+    for pid in orphans.read(folder):
+        with suppress(procfs.ProcessGoneError):  # a root that is a subreaper may have it now
+            adopted.append(host_pid(launched.init, pid))
+    return tree.find(host_pid(launched.init, images.tasks(folder)[0].ns_pid), adopted)
+
+
+def stopped_tree(launched: Launched, folder: Path, limit: timedelta) -> tree.Tree:
+    """Wait until the tasks that criu has released are stopped.
 
     :raises TasksNotStoppedError: one runs or has died.
     """
     deadline = time.monotonic() + limit.total_seconds()
     try:
-        restored = tree.find(host_pid(launched.init, root))
+        restored = restored_tree(launched, folder)
         while any(procfs.read_stat(m.pid).state not in "Tt" for m in restored.living):
             if time.monotonic() > deadline:
                 states = [f"pid {m.pid} is {procfs.read_stat(m.pid).state}" for m in restored.living]

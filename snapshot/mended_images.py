@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from cw_snapshot.snapshot.criu import orphans
 from cw_snapshot.snapshot.files import linked as linked_files
 from cw_snapshot.snapshot.files import lost_state, terminals, watches
 from cw_snapshot.snapshot.files import timers as timer_images
@@ -49,6 +50,7 @@ def before_restore(folder: Path, root: Root = ROOT) -> list[str]:
     :returns: notes for the user.
     """
     before_export(folder)
+    orphans.prepare_restore(folder)
     return [*watches.replace_gone(folder, root), *terminals.renumber(folder, root)]
 
 

@@ -43,6 +43,11 @@ def adoption_library() -> Path:
     return native_dir() / "cw_adopt.so"
 
 
+def orphans_library() -> Path:
+    """The library that makes a restoring criu give a job's orphans back to init."""
+    return native_dir() / "cw_orphans.so"
+
+
 def outside_library() -> Path:
     """The library that is preloaded into a criu which dumps a container's tree."""
     return native_dir() / "cw_outside.so"

@@ -43,6 +43,7 @@ from cw_snapshot.snapshot.launch import (
     Launched,
     end_tree,
     host_pid,
+    restored_tree,
     stopped_tree,
     wait_gone,
 )
@@ -284,7 +285,7 @@ class NodeRestore:
         finally:
             if self._staging:  # criu only knows that a task exited
                 self._staging.table.check(complete=False)
-        restored = tree.find(host_pid(self.launched.init, images.tasks(self.images)[0].ns_pid))
+        restored = restored_tree(self.launched, self.images)
         self._pids = {m.ns_pid: m.pid for m in restored.members}
         skeleton.refuse_strays(layouts, self._pids)
         opened.check(self._pids)
@@ -331,7 +332,7 @@ class NodeRestore:
             self.unlock()
         self._session.answer(True)
         self._session.finish(self._limits.go)
-        return stopped_tree(self.launched, images.tasks(self.images)[0].ns_pid, self._limits.go)
+        return stopped_tree(self.launched, self.images, self._limits.go)
 
     def hand_over(self) -> None:
         """After :meth:`detach`, let the tree and its lock survive our death. Raises `GuardActedError`."""

@@ -40,8 +40,8 @@ class PidTakenError(CwError):
 class StrayTasksError(CwError):
     """criu restored some processes outside the job's tree; the half-made tree was removed.
 
-    Fix: this happens to daemons that the job's root had adopted as a subreaper. Run them in the foreground,
-    and take again.
+    Fix: this happens to children that the job's root had started before it left their session. Start the
+    job with `cw-snapshot run`.
     """
 
     exit_code = ExitCode.ABORTED

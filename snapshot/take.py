@@ -28,7 +28,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot import describe, mended_images, skeleton
 from cw_snapshot.snapshot.containers import root_of
 from cw_snapshot.snapshot.cost.predict import JobFacts
-from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.dump_session import DumpSession
 from cw_snapshot.snapshot.entering import Entrance, container_of, way_into
@@ -46,7 +46,7 @@ from cw_snapshot.snapshot.memory.vm_flags import Foresight
 from cw_snapshot.snapshot.memory.watch import MemoryWatch
 from cw_snapshot.snapshot.network import moved
 from cw_snapshot.snapshot.phases import Limits, PauseTimes
-from cw_snapshot.snapshot.preflight import headroom, restorability
+from cw_snapshot.snapshot.preflight import headroom, orphan_findings, restorability
 from cw_snapshot.snapshot.preflight import rules as preflight
 from cw_snapshot.snapshot.take_errors import PauseExceededError, ShadowMakerFailedError
 from cw_snapshot.snapshot.taken_files import TakenFiles
@@ -196,6 +196,7 @@ class NodeTake:
         """Let criu dump, then read the state that needs a stopped job. criu waits in post-dump."""
         session = self._running_session
         self._files.stopped()
+        orphans.write(self._images, self.tree)
         session.freeze(self._left(self._limits.skeleton))
         self.times.mark("frozen")
         self._frozen()
@@ -319,6 +320,7 @@ class NodeTake:
         """Build the manifest's metadata, including the digests that could wait until after the pause."""
         assert self._root_facts is not None and self._pages is not None and self._way is not None
         self.notes += self._files.complete(self._root_facts) + restorability.about_machine(self._criu)
+        self.notes += orphan_findings.after_dump(self.tree, self._images)
         described = describe.metadata(
             self._images,
             self.tree,

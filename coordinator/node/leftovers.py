@@ -16,7 +16,8 @@ from functools import partial
 
 from cw_snapshot.snapshot.guard import JobHarmedError, recover, roots_of
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.memory.shadows import find_shadows, looks_like_shadow
+from cw_snapshot.snapshot.kernel.orphans import looks_like_shadow
+from cw_snapshot.snapshot.memory.shadows import find_shadows
 from cw_snapshot.snapshot.native import tool
 from cw_snapshot.snapshot.network import routes
 from cw_snapshot.snapshot.work_folder import abandoned_folders, folders_in_use

@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.records.jobs import JobRecord, JobState, JobStore, 
 from cw_snapshot.coordinator.records.presence import lives
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.memory.shadows import looks_like_shadow
+from cw_snapshot.snapshot.kernel.orphans import looks_like_shadow
 
 _POLL_SECONDS = 0.05
 _STATUS_SECONDS = 2

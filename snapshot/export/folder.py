@@ -8,7 +8,7 @@ from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import mended_images, platform_facts, privileges
-from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.export.pages import PagesImage, add_memory
 from cw_snapshot.snapshot.export.script import CARRIED, LOCK, PlainTree, carried_name, page, script
 from cw_snapshot.snapshot.files.records import FileRecord, leading
@@ -87,6 +87,11 @@ class PlainRestore:
         :param user: as in :func:`privileges.owner_of`.
         """
         folder, metadata = self._folder, self._metadata
+        if pids := orphans.beyond_plain_criu(folder):
+            raise NotExportableError(
+                why=f"criu would give the job's background helper with pid {pids[0]} another parent",
+                advice="restore it with `cw-snapshot restore`",
+            )
         grows = {f.path for f in leading(self._files) if f.writable and f.append}
         edit_images(folder, {f.id: ImageEdit(any_size=True) for f in self._files if f.path in grows})
         mended_images.before_export(folder)

@@ -17,7 +17,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.kernel import freezer, procfs
+from cw_snapshot.snapshot.kernel import freezer, orphans, procfs
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 
 _POLL = 0.0001
@@ -30,8 +30,8 @@ _CAUSES = {
 }
 """Why a thread that got SIGSTOP may still be in a state."""
 
-SHADOW_COMM = "cw-shadow"
-"""Name of a shadow in /proc/PID/comm, set by the shadow maker."""
+_LOOKS = 16
+"""Looks at the orphans that a stop gets even after its deadline. A quiet job needs two."""
 
 
 class TreeGoneError(CwError):
@@ -72,6 +72,10 @@ class Tree:
     members: tuple[Member, ...]
     stopped_before: frozenset[int] = frozenset()
     """Pids that somebody else stopped; they stay stopped."""
+    reaper: int = 0
+    """The init that adopts the job's orphans, if the root is its command."""
+    orphans: tuple[Member, ...] = ()
+    """The members that are children of an init, like the root."""
 
     @property
     def living(self) -> tuple[Member, ...]:
@@ -90,16 +94,24 @@ def _member(pid: int, known: dict[int, int]) -> Member | None:
         return None
 
 
-def find(root: int) -> Tree:
-    """The tree below `root` as it is now; it may change while we look and afterwards."""
+def find(root: int, known_orphans: Iterable[int] | None = None) -> Tree:
+    """The tree below `root`, with the job's orphans, as it is now; it may change while we look and
+    afterwards.
+
+    :param known_orphans: take these instead of looking for any.
+    """
     first = _member(root, {})
     if first is None or first.zombie:
         raise TreeGoneError(pid=root)
-    members, level = [first], [first]
+    reaper = orphans.reaper_of(root) if known_orphans is None else 0
+    if reaper:
+        known_orphans = orphans.living([pid for pid in orphans.children_by_age(reaper) if pid != root])
+    adopted = [m for m in (_member(pid, {}) for pid in known_orphans or ()) if m]
+    members, level = [first, *adopted], [first, *adopted]
     while level:
         level = [m for parent in level for m in _children(parent, {}, {p.pid for p in members})]
         members += level
-    return Tree(first, tuple(members))
+    return Tree(first, tuple(members), reaper=reaper, orphans=tuple(adopted))
 
 
 def _children(parent: Member, known: dict[int, int], seen: set[int]) -> list[Member]:
@@ -132,7 +144,17 @@ def _threads(pid: int) -> list[int]:
 class _Stopping:
     """One attempt to stop a tree."""
 
-    def __init__(self, before: Tree, limit: timedelta, on_stopped: Callable[[int], None]) -> None:
+    def __init__(
+        self,
+        before: Tree,
+        limit: timedelta,
+        on_stopped: Callable[[int], None],
+        on_orphan: Callable[[int], None],
+    ) -> None:
+        self._reaper = before.reaper
+        self._orphans: set[int] = set()
+        self._on_orphan = on_orphan
+        self._looks = 0
         self._known = {m.pid: m.ns_pid for m in before.members}
         self._root = before.root
         self._limit = limit
@@ -153,9 +175,31 @@ class _Stopping:
             # before its turn. So every level rechecks all parents.
             seen = {m.pid for m in self.members}
             level = [m for parent in self.members for m in _children(parent, self._known, seen)]
+            level = level or self._new_orphans(seen)
         # One that exited before its signal arrived is a zombie: its stopped parent can't reap it.
         members = [m for m in (_member(m.pid, self._known) for m in self.members) if m]
-        return Tree(members[0], tuple(members), frozenset(self.stopped_before))
+        members = [m for m in members if not (m.zombie and m.pid in self._orphans)]  # but init can
+        adopted = tuple(m for m in members if m.pid in self._orphans)
+        return Tree(members[0], tuple(members), frozenset(self.stopped_before), self._reaper, adopted)
+
+    def _new_orphans(self, seen: set[int]) -> list[Member]:
+        """One that exits while we look may leave others, so "none" counts only if the list has held still."""
+        before = None
+        while self._reaper and (now := orphans.children_by_age(self._reaper)) != before:
+            before = now
+            pids = orphans.living([pid for pid in now if pid not in seen])
+            self._orphans.update(pids)
+            for pid in pids:
+                self._on_orphan(pid)
+            self._looks += 1
+            if self._looks > _LOOKS and time.monotonic() > self._deadline:
+                raise StopTimeoutError(
+                    limit_ms=self._limit.total_seconds() * 1e3,
+                    evidence=["helpers of the job keep forking and exiting"],
+                )
+            if found := [m for m in (_member(pid, self._known) for pid in pids) if m]:
+                return found
+        return []
 
     def _stop_level(self, level: list[Member]) -> None:
         self.members += level
@@ -228,15 +272,21 @@ def root_folder(pid: int) -> Path:
         raise TreeGoneError(pid=pid) from error
 
 
-def stop(before: Tree, limit: timedelta, on_stopped: Callable[[int], None] = lambda _: None) -> Tree:
-    """Stop every task below the root of `before`, which is the tree as found earlier.
+def stop(
+    before: Tree,
+    limit: timedelta,
+    on_stopped: Callable[[int], None] = lambda _: None,
+    on_orphan: Callable[[int], None] = lambda _: None,
+) -> Tree:
+    """Stop every task of `before`, which is the tree as found earlier.
 
     :param on_stopped: called with each task that somebody else had stopped, as soon as it is found.
+    :param on_orphan: called with each orphan, before it is stopped.
 
     Returns the stopped tree. If a task does not stop in time, everything is resumed and
     :class:`StopTimeoutError` is raised; the caller may retry.
     """
-    stopping = _Stopping(before, limit, on_stopped)
+    stopping = _Stopping(before, limit, on_stopped, on_orphan)
     try:
         return stopping.run()
     except BaseException:

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.orphans import SHADOW_COMM
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
-from cw_snapshot.snapshot.kernel.tree import SHADOW_COMM
 from cw_snapshot.snapshot.native import program
 
 
@@ -105,15 +105,6 @@ class Shadows:
                 self._keeper.stdin.close()
         self._keeper.wait()
         self._listener.join()
-
-
-def looks_like_shadow(pid: int) -> bool:
-    """Any process can take the name, but a shadow has also closed all its descriptors. That is no proof:
-    a take reads only the shadows that its journal names.
-
-    :raises ProcessGoneError: it has exited.
-    """
-    return procfs.read_stat(pid).comm == SHADOW_COMM and not procfs.descriptors(pid)
 
 
 def find_shadows() -> list[int]:

@@ -28,10 +28,10 @@ from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts as ProcessFac
 from cw_snapshot.snapshot.kernel.process_facts import gather as gather
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.memory.shadows import looks_like_shadow
 from cw_snapshot.snapshot.preflight import (
     container_findings,
     headroom,
+    orphan_findings,
     short_transfers,
     socket_findings,
     surroundings,
@@ -94,8 +94,7 @@ def inspect(
     if container:
         findings += container_findings.findings(container.init, facts)
         findings += container_stdio.survey(tree, container.init).findings
-    findings += _about_orphans(tree)
-    findings += _about_daemons(tree)
+    findings += orphan_findings.findings(tree)
     findings += socket_findings.lasting_findings(tree, facts)
     findings += terminals.findings(facts)
     findings += headroom.findings(tree, job, goes_on=goes_on)
@@ -300,51 +299,3 @@ def _about_main_threads(tree: Tree) -> Iterator[Finding]:
                     f"pid {member.pid} ({stat.comm})",
                     "kill the process, or don't call pthread_exit() from main()",
                 )
-
-
-def _about_daemons(tree: Tree) -> Iterator[Finding]:
-    """criu lets a helper fork the root's children that are in somebody else's session, and expects the root
-    to inherit them as init would (criu/pstree.c, prepare_pstree_ids). They end up below cw-init instead."""
-    stats = {}
-    for member in tree.living:
-        with suppress(ProcessGoneError):
-            stats[member.pid] = procfs.read_stat(member.pid)
-    if tree.root.ns_pid == 1 or (root := stats.get(tree.root.pid)) is None:
-        return
-    for stat in stats.values():
-        if stat.ppid == root.pid and stat.session not in (root.session, stat.pid):
-            yield _refuse(
-                "adopted-daemon",
-                "the job's root has adopted a process of another session, which criu dumps but can't "
-                "restore into the tree",
-                f"pid {stat.pid} ({stat.comm}) in session {stat.session}",
-                "wait for it to exit, or start it in the foreground",
-            )
-
-
-def _about_orphans(tree: Tree) -> Iterator[Finding]:
-    """Find processes of the job that are no longer below its root. criu dumps only one root's descendants."""
-    try:
-        init = procfs.read_stat(tree.root.pid).ppid
-        if (
-            procfs.namespace(init, "pid") != procfs.namespace(tree.root.pid, "pid")
-            or (procfs.ns_pid(init) != 1 and procfs.read_stat(init).comm != "cw-reaper")  # cw-standby's
-            or init == 1
-        ):
-            return
-        children = procfs.children(init)
-    except (ProcessGoneError, PermissionError):
-        return
-    for pid in children:
-        try:
-            stat = procfs.read_stat(pid)
-            lost = pid != tree.root.pid and stat.state not in "ZX" and not looks_like_shadow(pid)
-        except ProcessGoneError:
-            continue
-        if lost:
-            yield _refuse(
-                "orphan",
-                "a process of the job has left its tree and would be lost",
-                f"pid {pid} ({stat.comm})",
-                "wait for it to exit, or start it in the foreground",
-            )

@@ -8,17 +8,12 @@ from contextlib import contextmanager, suppress
 from pathlib import PurePosixPath
 
 from cw_snapshot.errors import CwError, ExitCode, UsageError
-from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel import cgroups, orphans, procfs
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.runtimes import bundles, facts, sandboxes
 from cw_snapshot.snapshot.runtimes.bundles import UNREADABLE, Bundle
 from cw_snapshot.snapshot.runtimes.container import Container
 
-_INITS = frozenset(
-    {"tini", "tini-static", "dumb-init", "catatonit", "docker-init", "podman-init"}
-    | {"cw-standby", "cw-reaper"}
-    | {"bwrap", "appinit", "sinit"}  # of sandboxes with a pid namespace
-)
 _SHORTEST_ID = 4
 """Fewer characters would turn a mistyped name into somebody's id."""
 _LISTED = 20
@@ -116,15 +111,18 @@ def by_pod(text: str) -> Container:
 def job_root(container: Container) -> int:
     """The job's first process: the container's, or the child of the inits in front of it.
 
-    :raises NoJobInContainerError: an init has no child, or several, of which a take would lose all but one.
+    :raises NoJobInContainerError: an init has no child, or further ones that a take would lose.
     """
     pid = container.init
-    while (name := procfs.read_stat(pid).comm) in _INITS:
+    while (name := procfs.read_stat(pid).comm) in orphans.CONTAINER_INITS:
         children = []
-        for child in procfs.children(pid):
+        for child in orphans.living(orphans.children_by_age(pid)):
             with suppress(ProcessGoneError):
-                children += [] if procfs.has_ended(child) else [procfs.read_stat(child)]
-        if len(children) != 1:
+                children.append(procfs.read_stat(child))
+        if not children or (
+            children[1:]
+            and (children[0].comm in orphans.CONTAINER_INITS or not orphans.reaper_of(children[0].pid))
+        ):
             evidence = [f"pid {child.pid}: {child.comm!r}" for child in children[:_LISTED]]
             raise NoJobInContainerError(
                 container=container, init=name, count=len(children), evidence=evidence

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel import cgroups, procfs, tree
 from cw_snapshot.snapshot.runtimes import bundles, finding
 from cw_snapshot.snapshot.runtimes.container import Volume
 from tests.containers.image import IMAGE, OTHER_IMAGE, root
@@ -70,8 +70,15 @@ def test_a_process_that_came_later_is_found_by_its_cgroup(podman):
         finding.by_name(f"/{podman.yard.name}")
 
 
-def test_an_init_with_two_children_has_no_single_job(podman):
+def test_the_job_of_an_init_is_its_first_child(podman):
     box = podman.run(["tini", "--", "sh", "-c", '(sleep infinity &); exec "$@"', "sh", *IDLE])
+    box.await_log("ready")
+    root = finding.job_root(finding.of_pid(box.pid))
+    assert [procfs.read_stat(orphan.pid).comm for orphan in tree.find(root).orphans] == ["sleep"]
+
+
+def test_an_init_with_another_init_and_an_orphan_has_no_single_job(podman):
+    box = podman.run(["tini", "--", "sh", "-c", '(sleep infinity &); exec tini -- "$@"', "sh", *IDLE])
     box.await_log("ready")
     with pytest.raises(finding.NoJobInContainerError, match="tini has 2 children"):
         finding.job_root(finding.of_pid(box.pid))

@@ -8,9 +8,10 @@ import subprocess
 
 import pytest
 
+from cw_snapshot.snapshot.kernel import tree
 from tests.containers.image import OTHER_IMAGE
 from tests.containers.standbys import COUNT, Agent, counts, numbers
-from tests.engine import COUNTER
+from tests.engine import COUNTER, eventually
 
 pytestmark = pytest.mark.root
 
@@ -135,8 +136,17 @@ def test_a_terminal_is_named_at_the_start_and_not_only_when_it_is_too_late(engin
     assert "container without a terminal" in engine.run("take", "llama").err
 
 
-def test_orphans_are_found_when_the_standby_is_not_pid_1(engine, podman):
-    script = "/cws/cw-standby --job-id llama -- sh -c '(sleep 999 &); echo running; exec sleep 999'; exit"
-    podman.run(["sh", "-c", script], volumes=[f"{Agent(engine).folder}:/cws:ro"]).await_log("running")
-    refused = engine.run("take", "llama", "--stop")
-    assert (refused.code, "has left its tree" in refused.err) == (3, True), refused.err
+@pytest.mark.parametrize("front", ["exec", ""], ids=["pid 1", "reaper"])
+def test_a_background_helper_comes_back_in_the_next_container(engine, podman, front):
+    job = "(sleep 999 &); echo running; exec sleep 998"
+    command = ["sh", "-c", f"{front} /cws/cw-standby --job-id llama -- sh -c '{job}'; exit"]
+    volumes = [f"{Agent(engine).folder}:/cws:ro"]
+    first = podman.run(command, volumes=volumes)
+    first.await_log("running")
+    before = [orphan.ns_pid for orphan in tree.find(engine.root("llama")).orphans]
+    engine.ok("take", "llama", "--stop")
+    first.wait()
+    podman.run(command, volumes=volumes)
+    eventually("it runs again", lambda: engine.running() == ["llama"])
+    assert before
+    eventually("it has it", lambda: [o.ns_pid for o in tree.find(engine.root("llama")).orphans] == before)

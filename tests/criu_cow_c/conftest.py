@@ -35,7 +35,16 @@ def drivers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         "links": build("links_driver", folder, "links.c", "env.c"),
         "rewind": build("rewind_driver", folder, "rewind.c", "journal.c"),
         "trap": build("trap_driver", folder, "pending_trap.c"),
-        "vmflags": build("vmflags_driver", folder, "vmflags.c", "timers.c", "env.c"),
+        "vmflags": build(
+            "vmflags_driver",
+            folder,
+            "vmflags.c",
+            "timers.c",
+            "env.c",
+            "orphans.c",
+            "orphans_dump.c",
+            "tasks.c",
+        ),
         "target": build("target", folder, options=("-lpthread",)),
     }
 

@@ -22,8 +22,6 @@ class Program:
     user: str | None = None
     steps: int = 50
     """To wait for after the restore."""
-    take_refused: str = ""
-    """For a documented limit: words of the take's refusal."""
     restore_refused: str = ""
     """For a documented limit that the take warns of: words of the restore's refusal."""
 
@@ -66,5 +64,5 @@ PROGRAMS = (
     Program("SQLite", "batch.py sqlite", "python -c 'import sqlite3; print(sqlite3.sqlite_version)'",
             "inserting in transactions, in WAL mode", stop=True),
     Program("tmux -D", "batch.py tmux_foreground", "tmux -V", "passing keystrokes to a detached shell"),
-    Program("tmux", "batch.py tmux", "tmux -V", "the same, as a daemon", take_refused="has left its tree"),
+    Program("tmux", "batch.py tmux", "tmux -V", "the same, as a daemon"),
 )  # fmt: skip

@@ -57,11 +57,6 @@ def test_it_goes_on_on_another_node(program: Program, row: table.Row, trials: li
     job.wait_steps(20)
 
     row.result = "**not taken**"
-    if program.take_refused:
-        assert_refused(job.engine.run("take", job.name), program.take_refused)
-        job.wait_steps(20)
-        row.result = "**take refused**; the job runs on"
-        return
     report = job.engine.ok("take", job.name, "--json", *["--stop"] * program.stop).json
     findings = [finding for facts in report["node_facts"].values() for finding in facts["findings"]]
     print(*findings, sep="\n")

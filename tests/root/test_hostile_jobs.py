@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import signal
 import subprocess
@@ -12,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.errors import ExitCode
 from tests.engine import Engine, consecutive, eventually, shadows_of, states
 
 pytestmark = pytest.mark.root
@@ -24,17 +22,6 @@ for n in itertools.count():
     try: os.waitpid(-1, os.WNOHANG)
     except ChildProcessError: pass
     print(n, flush=True); time.sleep(0.02)
-"""
-
-DAEMONS = """
-import ctypes, os, signal, subprocess
-assert ctypes.CDLL(None).prctl(36, 1, 0, 0, 0) == 0
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
-leader = subprocess.Popen(['sleep', '1000'], start_new_session=True)
-for new_session in False, True:
-    subprocess.run('sleep 1000 &', shell=True, start_new_session=new_session)
-    print('adopted', flush=True)
-    signal.sigwait([signal.SIGUSR1])
 """
 
 CRASHES = """
@@ -58,19 +45,6 @@ def test_a_job_that_is_a_subreaper(engine: Engine) -> None:
     engine.stop("reaper")
     engine.restore("latest:reaper")
     assert consecutive(engine.wait_lines("reaper", 3)[-3:])
-
-
-def test_only_adopted_processes_of_another_session_are_refused(engine: Engine) -> None:
-    engine.job("reaper", [sys.executable, "-c", DAEMONS])
-    eventually("it has an orphan", lambda: len(engine.log("reaper")) == 1)
-    engine.take("reaper", "--stop")
-    engine.restore("latest:reaper")
-    before = len(engine.log("reaper"))
-    os.kill(engine.root("reaper"), signal.SIGUSR1)
-    eventually("it has a daemon", lambda: len(engine.log("reaper")) > before)
-    refused = engine.run("take", "reaper", "--stop")
-    assert refused.code == ExitCode.REFUSED and "another session" in refused.err, refused.err
-    assert engine.running() == ["reaper"]
 
 
 @pytest.mark.parametrize("advice", ["dont", "wipe"])

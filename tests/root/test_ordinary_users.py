@@ -170,8 +170,7 @@ time.sleep(600)
 
 
 def test_the_name_of_a_shadow_hides_no_orphan(engine: Engine) -> None:
-    users_job(engine, NAMED_SHADOW.format(first=3))
-    assert "orphan" in [f["code"] for f in engine.run("take", "job", "--plan", "--json").json["findings"]]
+    assert len(tree.find(users_job(engine, NAMED_SHADOW.format(first=3))).orphans) == 1
 
 
 def test_a_false_shadow_does_not_run_on_after_its_job(engine: Engine) -> None:

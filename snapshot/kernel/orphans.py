@@ -1,0 +1,69 @@
+"""A job's orphans: helpers whose parent has exited, and which the init above the job's root has adopted."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
+
+SHADOW_COMM = "cw-shadow"
+"""Name of a shadow in /proc/PID/comm, set by the shadow maker."""
+
+CONTAINER_INITS = frozenset(
+    {"tini", "tini-static", "dumb-init", "catatonit", "docker-init", "podman-init"}
+    | {"cw-standby", "cw-reaper"}
+    | {"bwrap", "appinit", "sinit"}  # of sandboxes with a pid namespace
+)
+"""Programs that start one command. So all their other children are that command's orphans."""
+
+
+def looks_like_shadow(pid: int) -> bool:
+    """Any process can take the name, but a shadow has also closed all its descriptors. That is no proof:
+    a take reads only the shadows that its journal names.
+
+    :raises ProcessGoneError: it has exited.
+    """
+    return procfs.read_stat(pid).comm == SHADOW_COMM and not procfs.descriptors(pid)
+
+
+def adopting_parent(root: int) -> int:
+    """The parent of `root`, if it adopts the orphans of a pid namespace that is not ours; else 0."""
+    with suppress(ProcessGoneError, PermissionError):
+        parent = procfs.read_stat(root).ppid
+        if (
+            parent > 1
+            and (procfs.ns_pid(parent) == 1 or procfs.read_stat(parent).comm == "cw-reaper")
+            and procfs.namespace(parent, "pid") == procfs.namespace(root, "pid")
+        ):
+            return parent
+    return 0
+
+
+def reaper_of(root: int) -> int:
+    """The init whose command is `root`, and whose other children therefore belong to that job; else 0."""
+    with suppress(ProcessGoneError):
+        if (parent := adopting_parent(root)) and procfs.read_stat(parent).comm in {
+            *CONTAINER_INITS,
+            "cw-init",
+        }:
+            return parent if living(children_by_age(parent))[:1] == [root] else 0
+    return 0
+
+
+def children_by_age(init: int) -> list[int]:
+    """The children of a process with one thread, in the order in which they became its children."""
+    try:
+        return [*map(int, (procfs.PROC / f"{init}/task/{init}/children").read_bytes().split())]
+    except (FileNotFoundError, ProcessLookupError):
+        return []
+
+
+def living(pids: list[int]) -> list[int]:
+    """Without shadows and processes that have exited."""
+    found = []
+    for pid in pids:
+        with suppress(ProcessGoneError):
+            if not procfs.has_ended(pid) and not looks_like_shadow(pid):
+                found.append(pid)
+    return found

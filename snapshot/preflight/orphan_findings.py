@@ -1,0 +1,77 @@
+"""Findings about helpers whose parent has exited, where they can't be taken with the job."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import orphans as orphans_image
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import orphans, procfs
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError, Stat
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.preflight.restorability import NOT_RESTORABLE
+
+_FOREGROUND = "wait for it to exit, or start it in the foreground"
+
+
+def findings(tree: Tree) -> Iterator[Finding]:
+    """Before the pause."""
+    yield from left_out(tree)
+    stats = {}
+    for member in tree.members:
+        with suppress(ProcessGoneError):
+            stats[member.pid] = procfs.read_stat(member.pid)
+    for stat in stats.values():
+        if tree.root.pid in stats and not session_can_be_rebuilt(stat, stats, stats[tree.root.pid]):
+            yield Finding(
+                "adopted-daemon",
+                Severity.REFUSAL,
+                "a process below the job's root has adopted one of another session, which criu can't restore",
+                f"pid {stat.pid} ({stat.comm}) in session {stat.session}, child of pid {stat.ppid}",
+                _FOREGROUND,
+            )
+
+
+def session_can_be_rebuilt(process: Stat, tree: Mapping[int, Stat], root: Stat) -> bool:
+    """A process inherits its session from its parent or from an ancestor that leads it. For the root's
+    children and the orphans, criu adds a leader (criu/pstree.c, prepare_pstree_ids)."""
+    session, parent = process.session, tree.get(process.ppid)
+    if session == process.pid or parent is None or parent.pid == root.pid or parent.session == session:
+        return True
+    while parent.pid != session and parent.ppid in tree and parent.ppid != root.pid:
+        parent = tree[parent.ppid]
+    return session == root.pid if session == root.session else session in (parent.pid, parent.session)
+
+
+def left_out(tree: Tree) -> Iterator[Finding]:
+    """About a tree that is not the command of an init that we know. Its orphans can't be told from other
+    processes, unless they are still in a session or group that its root leads."""
+    if tree.reaper or tree.root.ns_pid == 1:
+        return
+    root = tree.root.pid
+    init = orphans.adopting_parent(root)
+    above = [init] if init else list(procfs.ancestors(root))
+    for parent in above:
+        for pid in orphans.children_by_age(parent):
+            with suppress(ProcessGoneError):
+                stat = procfs.read_stat(pid)
+                if pid != root and (init or root in (stat.session, stat.pgrp)) and orphans.living([pid]):
+                    yield Finding(
+                        "orphan",
+                        Severity.REFUSAL if init else Severity.WARNING,
+                        "a process of the job has left its tree, and is not in the snapshot",
+                        f"pid {pid} ({stat.comm})",
+                        "start the job with `cw-snapshot run` or behind cw-standby, and take it by its name",
+                    )
+
+
+def after_dump(tree: Tree, folder: Path) -> list[Finding]:
+    """What preflight could not know. `folder` has criu's images."""
+    found = [replace(finding, severity=Severity.WARNING) for finding in left_out(tree)]
+    if (adopted := orphans_image.adopted_by_root(folder)) and not orphans_image.root_is_subreaper(folder):
+        what = "a child of the job's root is in a session that the root has left, which criu can't restore"
+        found += [Finding(NOT_RESTORABLE, Severity.WARNING, what, f"pid {p}", _FOREGROUND) for p in adopted]
+    return found
