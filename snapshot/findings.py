@@ -7,6 +7,8 @@ from dataclasses import asdict, dataclass, replace
 from enum import IntEnum
 from typing import Any
 
+NOT_RESTORABLE = "not-restorable"
+"""Code of the findings for which `take --stop` leaves the job alive."""
 _TOLD = 3
 """The most evidence shown for identical findings; 512 ranks would list 512 descriptors."""
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from cw_snapshot.snapshot.criu import orphans
+from cw_snapshot.snapshot.descriptors import posix_locks
 from cw_snapshot.snapshot.files import linked as linked_files
 from cw_snapshot.snapshot.files import lost_state, terminals, watches
 from cw_snapshot.snapshot.files import timers as timer_images
@@ -28,13 +29,14 @@ def prepare(folder: Path, members: Sequence[Member]) -> None:
     watches.prepare(folder, members)
 
 
-def while_stopped(folder: Path, root: Root) -> list[Finding]:
+def while_stopped(folder: Path, root: Root, members: Sequence[Member]) -> list[Finding]:
     """Within the pause: only what can't be known any more once the job runs.
 
     :param folder: criu's images.
     :param root: our path to the job's file system root.
     :returns: what the user should know about.
     """
+    posix_locks.add_inherited(folder, members)
     return [finding for mend in _WHILE_STOPPED for finding in mend(folder, root)]
 
 

@@ -14,6 +14,7 @@ from typing import Any
 
 from cw_snapshot.snapshot.container_stdio import NULL
 from cw_snapshot.snapshot.describe import CONTAINER_SCHEMA, SCHEMA
+from cw_snapshot.snapshot.descriptors import locks
 from cw_snapshot.snapshot.files.place_evidence import Need
 from cw_snapshot.snapshot.files.records import FileRecord
 
@@ -52,8 +53,8 @@ def _flag(found: object) -> bool:
     return isinstance(found, bool)
 
 
-def _version(found: object) -> bool:
-    return isinstance(found, str) and re.fullmatch(r"\d{1,9}(\.\d{1,9})*", found, re.ASCII) is not None
+def _like(pattern: str) -> Leaf:
+    return lambda found: isinstance(found, str) and re.fullmatch(pattern, found, re.ASCII) is not None
 
 
 Leaf = Callable[[object], bool]
@@ -71,11 +72,23 @@ _PLACE: dict[str, Shape] = {
     "made": _flag,
     **dict.fromkeys(("mode?", "uid?", "gid?", "entries?"), _id),
 }
+_LOCK: dict[str, Shape] = {
+    "path": _path,
+    "kind": lambda found: found in list(locks.KINDS.values()),
+    "write": _flag,
+    **dict.fromkeys(("start", "length"), _number),
+}
 _FILE |= {"path": _path, "size": _number, "mtime_ns": _time, "uid?": _id, "gid?": _id, "mode": _id}
 
 _TREE: Shape = {
     "schema": lambda found: found in (SCHEMA, CONTAINER_SCHEMA),
-    "platform": {"machine": _text, "kernel": _text, "criu": _version, "instructions": [_text], "*": _text},
+    "platform": {
+        "machine": _text,
+        "kernel": _text,
+        "criu": _like(r"\d{1,9}(\.\d{1,9})*"),
+        "instructions": [_text],
+        "*": _text,
+    },
     "root": _number,
     "uids?": [_id],
     "began?": _number,
@@ -95,6 +108,17 @@ _TREE: Shape = {
     "directories": [_path],
     "places?": [_PLACE],
     "sockets": [{"kind": _text, "state": _text, "local": _text, "remote": _text}],
+    "node_needs?": {
+        "locks?": [_LOCK],
+        "special_files?": [{"path": _path, "mode": _id}],
+        "deleted_in?": [_text],
+        "filled_fifos?": [_path],
+        "abstract_names?": [_like(r"\d:00([0-9a-f]{2}){0,107}")],
+        "interfaces?": [_text],
+        "dual_stack?": [_like(r"(tcp|udp):\d{1,5}")],
+        "huge_pages?": [{"exponent": lambda found: found in range(64) and _number(found), "bytes": _number}],
+        "*": lambda _: True,
+    },
     "stdio": dict.fromkeys(("0?", "1?", "2?"), _text),
     "container?": {
         **dict.fromkeys(("runtime", "id", "name", "image", "image_digest", "pod", "namespace"), _text),

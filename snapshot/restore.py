@@ -30,6 +30,7 @@ from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.criu.options import restore_options
 from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.describe import BEGAN
+from cw_snapshot.snapshot.descriptors import locks, needs, node
 from cw_snapshot.snapshot.files.restore import PourFile
 from cw_snapshot.snapshot.files.rules import Decision, FilePolicy
 from cw_snapshot.snapshot.files.sink import FileSink
@@ -178,10 +179,13 @@ class NodeRestore:
         _refuse(findings := self._landing.findings())
         findings += platform_facts.differences(self._metadata["platform"], self._criu)
         sockets = [{**s, "local": self._addresses.source_text(s["local"])} for s in self._metadata["sockets"]]
+        needed = needs.NodeNeeds.from_json(self._metadata.get(needs.KEY, {}))
         with self._landing.network():
             findings += listening.findings(sockets)
-        _refuse(findings)
+            findings += node.findings(needed, self._landing.root)
+        _refuse([*findings, *locks.leased(self._files.records, self._landing.root)])
         decisions = self._files.plan(policy, redirect_to, str(self._output))
+        _refuse(self._files.locked(needed.locks))
         self._need_trust(self._landing.plan_needs_trust(self._metadata, self._files.made, self.owner))
         return findings + self._files.findings, decisions
 
@@ -252,6 +256,7 @@ class NodeRestore:
         self._close_sinks()
         self._need_trust(self._landing.images_need_trust(self.images, self.owner))
         _refuse(self._landing.confine(self.images, self._limits.go))
+        _refuse(self._files.locked(locks.imaged(self.images)))  # an older snapshot's plan knows none
         own = self._status.parent
         self._files.prepare(self.images, pour, tag=tag, tree=self._number, own=own, notes=self.notes)
         skeleton.forget_death_signal(self.images)
@@ -278,6 +283,7 @@ class NodeRestore:
         if self._staging:
             self._staging.seal(self.images, layouts)
         session.wait_warm(self._limits.skeleton)
+        _refuse(self._files.locked(locks.imaged(self.images)))  # once more: criu would wait for them
         session.request("RESTORE", options)
         try:
             self._landing.admit(session, self.launched, self._limits.skeleton)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot import mended_images
+from cw_snapshot.snapshot.descriptors import locks as held_locks
 from cw_snapshot.snapshot.files import ghosts, place_evidence, place_restore, projected, watches
 from cw_snapshot.snapshot.files.changes_format import KEY
 from cw_snapshot.snapshot.files.changes_restore import RestoredChanges
@@ -15,7 +16,7 @@ from cw_snapshot.snapshot.files.libraries import RestoredLibraries
 from cw_snapshot.snapshot.files.opened import OpenedFiles
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore import ImageEdit, PourFile, apply, edit_images
-from cw_snapshot.snapshot.files.rules import Decision, FilePolicy
+from cw_snapshot.snapshot.files.rules import Act, Decision, FilePolicy
 from cw_snapshot.snapshot.files.survey import decide_all, outputs_of, refuse_if_needed
 from cw_snapshot.snapshot.files.use import locks
 from cw_snapshot.snapshot.findings import Finding
@@ -77,6 +78,11 @@ class RestoredFiles:
     def made(self) -> list[FileRecord]:
         """The job's files that the plan creates."""
         return [d.record for d in self.decisions if d.creates and not d.record.our_launcher]
+
+    def locked(self, held: Iterable[held_locks.Lock]) -> list[Finding]:
+        """Refusals about the job's locks that others have. Nobody has one on a copy in another folder."""
+        copied = {d.record.path for d in self.decisions if d.act is Act.REDIRECT}
+        return list(held_locks.findings((lock for lock in held if lock.path not in copied), self._root))
 
     def prepare(
         self, images: Path, pour: PourFile, *, tag: str, tree: int, own: Path, notes: list[str]

@@ -30,6 +30,7 @@ from cw_snapshot.snapshot.containers import root_of
 from cw_snapshot.snapshot.cost.predict import JobFacts
 from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
+from cw_snapshot.snapshot.descriptors import imaged, needs
 from cw_snapshot.snapshot.dump_session import DumpSession
 from cw_snapshot.snapshot.entering import Entrance, container_of, way_into
 from cw_snapshot.snapshot.findings import Finding
@@ -100,6 +101,7 @@ class NodeTake:
         self._processes: list[dict[str, Any]] = []
         self._threads: list[tuple[int, int]] = []
         self._root_facts: describe.RootFacts | None = None
+        self._foreseen: set[str] = set()
         self._stopped = False
         self._guard: Guard | None = None
         self._watch: MemoryWatch | None = None
@@ -140,6 +142,7 @@ class NodeTake:
         found = preflight.inspect(
             self.tree, facts, self._criu, job, goes_on=goes_on, container=self.container
         )
+        self._foreseen = {finding.code for finding in found}
         return found + self._files.preflight()
 
     def claim(self) -> tuple[WorkFolder, Guard]:
@@ -229,7 +232,7 @@ class NodeTake:
             memory = TaskMemory(member, self._images, stopped_only)
             memory.read_while_stopped()
             self._memory[member.ns_pid] = memory
-        self.notes += mended_images.while_stopped(self._images, self._root_dir)
+        self.notes += mended_images.while_stopped(self._images, self._root_dir, self.tree.living)
         mapped = {path for seen in self._foresight.values() for path in seen.files_written}
         self._files.at_stop(self._images, mapped, lambda: self._left(timedelta.max))
 
@@ -321,6 +324,7 @@ class NodeTake:
         assert self._root_facts is not None and self._pages is not None and self._way is not None
         self.notes += self._files.complete(self._root_facts) + restorability.about_machine(self._criu)
         self.notes += orphan_findings.after_dump(self.tree, self._images)
+        self.notes += imaged.findings(self._images, self._foreseen)
         described = describe.metadata(
             self._images,
             self.tree,
@@ -333,6 +337,7 @@ class NodeTake:
         )
         if self.container:  # whether we run in one ourselves means nothing to this job
             described["platform"].pop("container", None)
+        described[needs.KEY] = needs.imaged(self._images).to_json()
         return described | self._files.metadata() | self._way.metadata(self._images)
 
     def kill(self) -> None:

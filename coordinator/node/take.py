@@ -130,7 +130,8 @@ class TakeWork(Work):
     def _plan(self) -> Facts:
         expectation = Expectation(self._order.job, self._settings)
         node, predicted = self._inspect(expectation)
-        if not refusals_that_stand(self.report.findings, force=True):
+        leased = any(one.code == "write-lease" for one in self.report.findings)  # reading would break it
+        if not (leased or refusals_that_stand(self.report.findings, force=True)):
             self.report.findings += restorability.foreseen(node.tree, goes_on=not self._order.stop)
         if self._order.collapse:
             self.report.collapsing = expectation.planned_collapse(node.tree, predicted)

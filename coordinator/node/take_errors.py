@@ -7,8 +7,7 @@ from datetime import timedelta
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.cost.predict import Prediction
-from cw_snapshot.snapshot.findings import Finding, together
-from cw_snapshot.snapshot.preflight.restorability import NOT_RESTORABLE
+from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, together
 
 
 class SnapshotLostError(CwError):

@@ -70,13 +70,14 @@ def load_messages() -> None:
     longer if the disk is busy."""
     message("pstree", "pstree_entry")
     message("fdinfo", "file_entry")
+    message("core", "task_kobj_ids_entry")
     message("remap_file_path", "remap_file_path_entry")
 
 
 def load_restore_messages() -> None:
     """Like :func:`load_messages`, for the destination of a move."""
     load_messages()
-    for module in ("core", "fs", "ghost_file", "inventory"):
+    for module in ("core", "file_lock", "fs", "ghost_file", "inventory"):
         message(module, f"{module}_entry")
 
 
@@ -147,6 +148,12 @@ def store(path: Path, entries: Sequence[Any]) -> None:
         payload = entry.SerializeToString()
         parts += [_U32.pack(len(payload)), payload]
     path.write_bytes(b"".join(parts))
+
+
+def create(path: Path, magic: int, entries: Sequence[Any]) -> None:
+    """Write an image that criu leaves out when it has no entries."""
+    path.write_bytes(_U32.pack(_COMMON_MAGIC) + _U32.pack(magic))
+    store(path, entries)
 
 
 def create_service(path: Path, magic: int, entries: Sequence[Any]) -> None:
@@ -242,6 +249,48 @@ def memory_maps(folder: Path) -> dict[int, Any]:
     """The mm image of each process that has memory, by pid."""
     pids = [task.ns_pid for task in tasks(folder) if has_memory(folder, task.ns_pid)]
     return {pid: load(folder / f"mm-{pid}.img", "mm", "mm_entry")[0] for pid in pids}
+
+
+def ids(folder: Path, ns_pid: int) -> Any:
+    """The ids of a living process's descriptor table and namespaces."""
+    return load(folder / f"ids-{ns_pid}.img", "core", "task_kobj_ids_entry")[0]
+
+
+def descriptors(folder: Path, ns_pid: int) -> list[Any]:
+    """The descriptors of a living process: `fd`, and its file's `id`."""
+    table = folder / f"fdinfo-{ids(folder, ns_pid).files_id}.img"
+    return load(table, "fdinfo", "fdinfo_entry") if table.exists() else []
+
+
+def locks(folder: Path) -> list[Any]:
+    """The file locks and leases of all processes."""
+    path = folder / "filelocks.img"
+    return load(path, "file_lock", "file_lock_entry") if path.exists() else []
+
+
+def holders(folder: Path) -> dict[int, str]:
+    """The first process and descriptor of each open file, by its id."""
+    found: dict[int, str] = {}
+    for pid in (task.ns_pid for task in tasks(folder) if has_memory(folder, task.ns_pid)):
+        (core,) = load(folder / f"core-{pid}.img", "core", "core_entry")
+        for entry in descriptors(folder, pid):
+            found.setdefault(entry.id, f"the job's pid {pid} ({core.tc.comm}) fd {entry.fd}")
+    return found
+
+
+def filled_pipes(path: Path) -> Iterator[int]:
+    """Ids of the pipes that have bytes in an image of pipe data. The bytes follow their entry."""
+    data = path.read_bytes() if path.exists() else b""
+    at = _header_size(data, path) if data else 0
+    while at + _U32.size <= len(data):
+        end = at + _U32.size + _U32.unpack_from(data, at)[0]
+        try:
+            entry = message("pipe_data", "pipe_data_entry").FromString(data[at + _U32.size : end])
+        except Exception as error:  # as in load()
+            raise ImageDamagedError(path=path, why=str(error)) from error
+        if entry.bytes:
+            yield entry.pipe_id
+        at = end + entry.bytes
 
 
 def pagemap(folder: Path, ns_pid: int) -> list[Any]:

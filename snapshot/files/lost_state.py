@@ -49,7 +49,7 @@ def of_dump(folder: Path) -> list[Finding]:
     events, datagrams = ({int(n, 16) for n in line.findall(log)} for line in (_EVENTS, _DATAGRAMS))
     files = images.load(folder / "files.img", "fdinfo", "file_entry")
     lost = [(code, entry.id) for entry in files for code in _losses(entry, events, datagrams)]
-    holders = _holders(folder) if lost else {}
+    holders = images.holders(folder) if lost else {}
     found = [_warning(code, holders.get(file, "")) for code, file in lost]
     return found + [_warning("terminal-unread", name) for name in sorted(set(_TERMINALS.findall(log)))]
 
@@ -68,15 +68,3 @@ def _losses(entry: Any, events: set[int], datagrams: set[int]) -> Iterator[str]:
         yield "inotify-oneshot"
     if entry.efd.counter >> 32:  # criu/eventfd.c, eventfd_open
         yield "eventfd-count"
-
-
-def _holders(folder: Path) -> dict[int, str]:
-    """The first process and descriptor of each open file, by its id."""
-    found: dict[int, str] = {}
-    for pid in (task.ns_pid for task in images.tasks(folder) if images.has_memory(folder, task.ns_pid)):
-        (core,) = images.load(folder / f"core-{pid}.img", "core", "core_entry")
-        (ids,) = images.load(folder / f"ids-{pid}.img", "core", "task_kobj_ids_entry")
-        table = folder / f"fdinfo-{ids.files_id}.img"
-        for entry in images.load(table, "fdinfo", "fdinfo_entry") if table.exists() else ():
-            found.setdefault(entry.id, f"the job's pid {pid} ({core.tc.comm}) fd {entry.fd}")
-    return found

@@ -5,6 +5,7 @@ Every function raises :class:`ProcessGoneError` when the process has exited mean
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 from collections.abc import Iterator
@@ -17,6 +18,8 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 
 PROC = Path("/proc")
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_PIDFD_GETFD = 438
 _READ_BYTES = 1 << 14
 _TICKS = os.sysconf("SC_CLK_TCK")
 PAGE_SIZE = os.sysconf("SC_PAGE_SIZE")
@@ -257,6 +260,17 @@ def fdinfo(pid: int, fd: int) -> str:
         return _read(f"/proc/{pid}/fdinfo/{fd}").decode(errors="replace")
     except (FileNotFoundError, ProcessLookupError, PermissionError):
         return ""
+
+
+def copy_of(pid: int, fd: int) -> int:
+    """A duplicate of a process's descriptor (pidfd_getfd(2)). Raises OSError if either is gone."""
+    process = os.pidfd_open(pid)
+    try:
+        if (copy := int(_LIBC.syscall(_PIDFD_GETFD, process, fd, 0))) < 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        return copy
+    finally:
+        os.close(process)
 
 
 def blocked_calls(pid: int) -> Iterator[tuple[int, list[int]]]:

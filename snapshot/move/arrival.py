@@ -15,11 +15,14 @@ from typing import Any
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import privileges
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
+from cw_snapshot.snapshot.descriptors import needs, node
 from cw_snapshot.snapshot.files import place_restore
 from cw_snapshot.snapshot.files.place_evidence import Need
 from cw_snapshot.snapshot.files.restore import backup_name
 from cw_snapshot.snapshot.files.rules import Act
+from cw_snapshot.snapshot.findings import together
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
 from cw_snapshot.snapshot.launch import Launched
 from cw_snapshot.snapshot.memory.staging import Staging
 from cw_snapshot.snapshot.move import footprint
@@ -32,7 +35,7 @@ from cw_snapshot.snapshot.move.parked import Parked
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.phases import RestoreLimits
-from cw_snapshot.snapshot.restore import NodeRestore
+from cw_snapshot.snapshot.restore import NodeRestore, RestoreRefusedError
 
 
 class ArrivalEndedError(CwError):
@@ -61,6 +64,9 @@ class _Rebuild(NodeRestore):
         self._need_trust(privileges.of_plan(self._metadata, new, self.owner))
         if running:  # else prepare() does it
             self._need_trust(privileges.of_images(self.images, self.owner))
+            needed = needs.imaged(self.images)
+            if lacking := [*node.findings(needed, ROOT), *self._files.locked(needed.locks)]:
+                raise RestoreRefusedError(evidence=[str(finding) for finding in together(lacking)])
 
     def make_room(self, files: ArrivingFiles, record: Callable[[Parked], None]) -> None:
         """:meth:`prepare`, with a way back."""

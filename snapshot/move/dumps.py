@@ -38,7 +38,7 @@ class _Dump(NodeTake):
         return {**told, "boot": procfs.boot_id()}
 
     def _read_files(self, mapped: set[str]) -> None:
-        self.notes += mended_images.while_stopped(self._images, self._root_dir)
+        self.notes += mended_images.while_stopped(self._images, self._root_dir, self.tree.living)
         self._files.at_stop(self._images, mapped, self.time_left)
 
     def time_left(self) -> timedelta:

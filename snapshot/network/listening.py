@@ -1,50 +1,55 @@
-"""Ports that a job listened on: whether they are free on this machine, and who has them."""
+"""Ports that a job has bound: whether they are free on this machine, and who has them."""
 
 from __future__ import annotations
 
 import errno
-import os
 import socket
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.network.socket_peers import tcp_listeners
+from cw_snapshot.snapshot.kernel import holders
+from cw_snapshot.snapshot.network.socket_peers import bound_to
+
+_UNCONNECTED = ("listening", "closed")
 
 
 def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
-    """Obstacles to restoring a job's listening TCP sockets in our network namespace.
+    """Obstacles to binding a job's TCP and UDP sockets in our network namespace.
 
     :param sockets: as :func:`cw_snapshot.snapshot.describe.sockets` recorded them at the take.
     """
-    for local in sorted({s["local"] for s in sockets if s["kind"] == "tcp" and s["state"] == "listening"}):
+    bound = (s for s in sockets if s["kind"] == "udp" or (s["kind"] == "tcp" and s["state"] in _UNCONNECTED))
+    wanted = {(s["kind"], s["local"]) for s in bound if not s["local"].endswith(":0")}
+    # A connection is repaired onto its port whoever has that, and onto any IPv6 address (criu/sk-inet.c).
+    connected = {s["local"].rpartition(":")[0] for s in sockets if s["kind"] == "tcp" and s.get("remote")}
+    wanted |= {("tcp", f"{address}:0") for address in connected if ":" not in address}
+    for kind, local in sorted(wanted):
         address, _, port = local.rpartition(":")
-        error = _try(address, int(port))
+        error = _try(kind, address, int(port))
         if error == errno.EADDRINUSE:
             yield Finding(
                 "port-in-use",
                 Severity.REFUSAL,
-                "a TCP port that the job listens on is in use here",
-                f"{local}, {_holder(int(port))}",
+                f"a {kind.upper()} port that the job listens on is in use here",
+                f"{local}, {_holder(kind, int(port))}",
                 "kill the process that holds it, or restore on another node",
             )
         elif error == errno.EADDRNOTAVAIL:
             yield Finding(
                 "no-such-address",
                 Severity.REFUSAL,
-                "the job listens on an address that this machine does not have",
-                local,
+                "the job uses an address that this machine does not have",
+                local.removesuffix(":0"),
                 "restore on the node that has it, or give this one the address",
             )
 
 
-def _try(address: str, port: int) -> int:
+def _try(kind: str, address: str, port: int) -> int:
     """The errno of binding, or 0."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
-        with socket.socket(family, socket.SOCK_STREAM) as sock:
+        with socket.socket(family, socket.SOCK_STREAM if kind == "tcp" else socket.SOCK_DGRAM) as sock:
             # As criu does (criu/sk-inet.c): connections that linger and other jobs that share don't matter.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
@@ -53,15 +58,12 @@ def _try(address: str, port: int) -> int:
             sock.bind((address, port))
     except OSError as error:
         return error.errno or 0
+    except OverflowError:  # no such port
+        return 0
     return 0
 
 
-def _holder(port: int) -> str:
-    """Who listens on a port, as far as can be seen."""
-    wanted = {f"socket:[{inode}]" for inode in tcp_listeners(os.getpid(), port)}
-    for pid in (int(name) for name in os.listdir(procfs.PROC) if name.isdigit()):
-        with suppress(procfs.ProcessGoneError, PermissionError):
-            for descriptor in procfs.descriptors(pid):
-                if descriptor.target in wanted:
-                    return f"by pid {pid} ({procfs.read_stat(pid).comm}) fd {descriptor.fd}"
-    return "by an unknown process"
+def _holder(kind: str, port: int) -> str:
+    """Who has a port, as far as can be seen."""
+    wanted = {f"socket:[{inode}]" for inode in bound_to(kind, port)}
+    return holders.told(holders.find(wanted.__contains__))

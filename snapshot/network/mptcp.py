@@ -9,10 +9,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.kernel.procfs import Descriptor
+from cw_snapshot.snapshot.kernel.procfs import Descriptor, copy_of
 
 _LIBC = ctypes.CDLL(None)
-_PIDFD_GETFD = 438
 _MPTCP = 262
 _TCP_CLOSE = 7
 
@@ -37,11 +36,8 @@ def _obstacle(pid: int, fd: int) -> str:
             # Accepted sockets inherit this name even when they are TCP: only the socket itself can tell.
             if not os.getxattr(f"/proc/{pid}/fd/{fd}", "system.sockprotoname").startswith(b"MPTCP"):
                 return ""
-            process = os.pidfd_open(pid)
+            copy = copy_of(pid, fd)
         except OSError:
-            return ""
-        opened.callback(os.close, process)
-        if (copy := _LIBC.syscall(_PIDFD_GETFD, process, fd, 0)) < 0:
             return ""
         opened.callback(os.close, copy)
         return _obstacle_in(copy)

@@ -79,9 +79,12 @@ def flows() -> set[Flow]:
     return found
 
 
-def tcp_listeners(pid: int, port: int) -> list[int]:
-    """Inodes of the sockets of a process's network namespace that listen on a port."""
-    return [int(w[9]) for w in _tcp_rows(pid) if w[3] == _LISTEN and _address(w[1])[1] == port]
+def bound_to(kind: str, port: int) -> Iterator[int]:
+    """Inodes of the `tcp` or `udp` sockets of this thread's network namespace that have a port."""
+    for name in (kind, f"{kind}6"):
+        with suppress(FileNotFoundError):  # no IPv6
+            rows = map(str.split, (PROC / "thread-self/net" / name).read_text().splitlines()[1:])
+            yield from (int(words[9]) for words in rows if _address(words[1])[1] == port)
 
 
 def listening_addresses(pid: int) -> list[str]:

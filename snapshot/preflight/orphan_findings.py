@@ -8,11 +8,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from cw_snapshot.snapshot.criu import orphans as orphans_image
-from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.kernel import orphans, procfs
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError, Stat
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.preflight.restorability import NOT_RESTORABLE
 
 _FOREGROUND = "wait for it to exit, or start it in the foreground"
 

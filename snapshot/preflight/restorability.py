@@ -28,15 +28,13 @@ from cw_snapshot.snapshot.files.rules import Act, FileNow, FilePolicy, decide
 from cw_snapshot.snapshot.files.survey import observe, outputs_of
 from cw_snapshot.snapshot.files.use import databases
 from cw_snapshot.snapshot.files.use.temporary import TemporaryFolders
-from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.tree import Tree, root_folder
 from cw_snapshot.snapshot.kernel.trusted_paths import ForeignLinkError, hold, look
 from cw_snapshot.snapshot.runtimes import finding
 
-NOT_RESTORABLE = "not-restorable"
-"""Code of the findings for which `take --stop` leaves the job alive."""
 _IDLE_SQLITE = "database:idle"
 """Its code is `database` too."""
 

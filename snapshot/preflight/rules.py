@@ -11,17 +11,17 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import container_stdio
 from cw_snapshot.snapshot.cost.predict import JobFacts
 from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.descriptors import live as descriptors
+from cw_snapshot.snapshot.descriptors import pipes
 from cw_snapshot.snapshot.files import carried as carried_files
 from cw_snapshot.snapshot.files import linked as linked_files
 from cw_snapshot.snapshot.files import lost_state, terminals, watches
 from cw_snapshot.snapshot.findings import Finding, Severity, together
-from cw_snapshot.snapshot.gpu.backend import AmdBackend, Needs
 from cw_snapshot.snapshot.kernel import procfs, rseq
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, scan_finds_guards
 from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts as ProcessFacts
@@ -38,18 +38,8 @@ from cw_snapshot.snapshot.preflight import (
 )
 from cw_snapshot.snapshot.runtimes.container import Container
 
-_PLAIN_DEVICES = {"null", "zero", "full", "random", "urandom", "kmsg", "tty", "ptmx"}
-"""Character devices of /dev that criu dumps by path."""
-
 GPU_CODE = "gpu"
 """The code of findings about NVIDIA devices."""
-
-_UNSUPPORTED_ANON = {
-    "[userfaultfd]": ("userfaultfd", "criu can't dump a userfaultfd"),
-    "[perf_event]": ("perf-event", "criu can't dump a perf event; stop the profiler"),
-    "[fanotify]": ("fanotify", "criu can't dump this fanotify descriptor"),
-}
-
 
 _EXIT = timedelta(seconds=3)
 _POLL = timedelta(milliseconds=10)
@@ -89,6 +79,8 @@ def inspect(
     findings = [*_about_root(tree), *_about_main_threads(tree)]
     if findings:
         return findings  # nothing else can be asked of such a tree
+    findings += descriptors.findings(facts)
+    findings += pipes.findings(facts, {tree.root.pid, container.init} if container else {tree.root.pid})
     findings += [finding for one in facts for finding in _about_process(one, criu)]
     findings += surroundings.findings(tree, contained=container is not None)
     if container:
@@ -105,38 +97,8 @@ def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
     return Finding(code, Severity.REFUSAL, what, evidence, fix)
 
 
-def about_descriptors(one: ProcessFacts) -> Iterator[Finding]:
-    """Refusals about devices and kernel objects that a process has open."""
-    for descriptor in one.descriptors:
-        yield from _about_target(descriptor.target, f"{one.who} fd {descriptor.fd}")
-
-
 def _about_process(one: ProcessFacts, criu: Criu) -> Iterator[Finding]:
     who = one.who
-    yield from about_descriptors(one)
-    for target in sorted(
-        {m.name for m in one.mappings if m.name.startswith(("/dev/", "anon_inode:", "/anon_inode"))}
-    ):
-        yield from _about_target(
-            target.removeprefix("/") if "anon_inode" in target else target, f"{who} mapping"
-        )
-    if not one.own_ipc and (segments := [m.name for m in one.mappings if m.name.startswith("/SYSV")]):
-        yield _refuse(
-            "sysv-shm",
-            "the job uses SysV shared memory of the host's ipc namespace, which criu can't dump",
-            f"{who} {segments[0]}",
-            "start the job with `cw-snapshot run`, which gives it an ipc namespace of its own",
-        )
-    # Neither /proc nor the ring shows requests in flight: the ring holds completions only (fs/aio.c).
-    if rings := [m for m in one.mappings if m.name.startswith("/[aio]")]:
-        yield _refuse(
-            "linux-aio",
-            "the job uses Linux AIO: the pause ends io_getevents early, and requests in flight never "
-            "complete after a restore",
-            f"{who} mapping {rings[0].start:x}-{rings[0].end:x} -> [aio]",
-            "turn it off (DeepSpeed: offload to `cpu`, not `nvme`; MySQL: innodb_use_native_aio=0), or use "
-            "`--force` when you know that no request is in flight",
-        )
     if rseq.hidden() and rseq.used_by(one.member.pid, (m.name for m in one.mappings)):
         what = "the job's glibc uses restartable sequences, which criu can't dump before kernel 5.13"
         yield _refuse("rseq", what, f"{who}, kernel {os.uname().release}", rseq.FIX)
@@ -163,66 +125,7 @@ def _about_files_in_memory(one: ProcessFacts, who: str) -> Iterator[Finding]:
             )
 
 
-def _about_target(target: str, evidence: str) -> Iterator[Finding]:
-    evidence = f"{evidence} -> {target}"
-    if "[io_uring]" in target:
-        yield _refuse(
-            "io-uring",
-            "io_uring can't be dumped (checkpoint-restore/criu#2131)",
-            evidence,
-            "start the job with `cw-snapshot run` (in a container: behind cw-standby), without "
-            "--allow-io-uring, or deny io_uring_setup in the container's seccomp profile; libraries then "
-            "fall back to epoll",
-        )
-    elif target.startswith("/dev/infiniband/"):
-        yield _refuse(
-            "uverbs",
-            "RDMA devices can't be dumped",
-            evidence,
-            "use a TCP transport (NCCL_IB_DISABLE=1, UCX_TLS=tcp,self,sysv)",
-        )
-    elif target.startswith("/dev/nvidia"):
-        yield _refuse(
-            GPU_CODE,
-            "the job uses GPUs",
-            evidence,
-            "read docs/gpu.md, then pass `--gpu`, or set `gpu: true` in a policy",
-        )
-    elif target.startswith(AmdBackend.devices):
-        why, fix = AmdBackend.lacking(Needs.CHECKPOINTS)
-        yield _refuse("gpu-amd", why, evidence, fix)
-    elif target.startswith("/dev/") and _foreign_device(target):
-        yield _refuse(
-            "device-file",
-            "an open device file can't be dumped",
-            evidence,
-            "close it before the take",
-        )
-    elif target.startswith("anon_inode:") and (
-        known := _UNSUPPORTED_ANON.get(target.removeprefix("anon_inode:"))
-    ):
-        yield _refuse(known[0], known[1], evidence, "close it before the take")
-
-
-def _foreign_device(target: str) -> bool:
-    name = target.removeprefix("/dev/").removesuffix(" (deleted)")
-    if name in _PLAIN_DEVICES or name.startswith(("shm/", "pts/", "mqueue/", "hugepages")):
-        return False
-    try:
-        return not Path(target).is_file() and not Path(target).is_dir()
-    except OSError:
-        return True
-
-
 def _about_state(one: ProcessFacts, who: str) -> Iterator[Finding]:
-    with suppress(OSError):  # it has just exited
-        if (program := os.readlink(procfs.PROC / str(one.member.pid) / "exe")).startswith("/memfd:"):
-            yield _refuse(
-                "memfd-program",
-                "a process runs a program from a memfd, which criu dumps but can't restore",
-                f"{who} exe -> {program}",
-                "run the program from a file",
-            )
     if one.status.get("TracerPid", "0") != "0":
         yield _refuse(
             "traced",

@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.lead import cluster_jobs
 from cw_snapshot.coordinator.node.start import StartRequest
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob
 from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.descriptors import table
 from cw_snapshot.snapshot.files.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import cuda as gpu_cuda
@@ -29,7 +30,6 @@ from cw_snapshot.snapshot.gpu_restore import GpuDriverTooOldError, GpuNodeRestor
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.procfs import Descriptor
 from cw_snapshot.snapshot.preflight import gpu_findings, machine_checks
-from cw_snapshot.snapshot.preflight import rules as preflight
 from cw_snapshot.snapshot.preflight.rules import ProcessFacts
 from cw_snapshot.snapshot.restore import NodeRestore
 from tests import fake_gpu
@@ -289,7 +289,8 @@ def test_each_node_of_a_job_is_a_host_of_its_own() -> None:
 
 
 def test_gpus_of_others_are_refused_by_name(tmp_path: Path) -> None:
-    (finding,) = preflight._about_target("/dev/kfd", "pid 1 fd 3")
+    finding = table.classify(table.Seen("/dev/kfd")).refusal
+    assert finding is not None
     assert (finding.code, finding.severity) == ("gpu-amd", Severity.REFUSAL)
     with pytest.raises(GpuStepFailedError) as refused:
         AmdBackend([1], tmp_path).prepare(timedelta())

@@ -8,12 +8,13 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from cw_snapshot.snapshot import confinement, container_stdio
+from cw_snapshot.snapshot.descriptors import live, table
 from cw_snapshot.snapshot.files import terminals
 from cw_snapshot.snapshot.findings import Finding, refusals
 from cw_snapshot.snapshot.kernel import procfs, rights
 from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
 from cw_snapshot.snapshot.kernel.tree import Member, Tree
-from cw_snapshot.snapshot.preflight import container_findings, label_findings, rules, socket_findings
+from cw_snapshot.snapshot.preflight import container_findings, label_findings, socket_findings
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
 _FLAGS = re.compile(r"^flags:\s*([0-7]+)", re.MULTILINE)
@@ -22,9 +23,7 @@ _NO_PMI = (
     "Slurm's --mpi=pmi2 and --mpi=pmix, or MpiDefault, connect each task to slurmstepd: use "
     f"`srun --mpi=none`. Otherwise {_CLOSE}"
 )
-_FIXES = {"unix-outside": _NO_PMI} | dict.fromkeys(
-    ("io-uring", "uverbs", "gpu", "device-file", "userfaultfd", "perf-event", "fanotify"), _CLOSE
-)
+_FIXES = {row.refusal.code: _CLOSE for row in table.TABLE if row.refusal} | {"unix-outside": _NO_PMI}
 """In place of a take's fixes, which are for what the job has opened itself."""
 
 
@@ -45,7 +44,7 @@ def _about_descriptors(start: StartFacts, init: int) -> Iterator[Finding]:
     pid = start.placeholder
     passed = [d for d in procfs.descriptors(pid) if (d.fd in (1, 2) if start.restored else _stays(pid, d.fd))]
     one = ProcessFacts(_member(pid), procfs.read_stat(pid).comm, {}, passed, [], own_ipc=False)
-    yield from rules.about_descriptors(one)
+    yield from live.findings([one])
     yield from terminals.findings([one])
     # A socket belongs to the network namespace in which it was made, which may be the node's.
     for viewer in (pid, os.getpid()):

@@ -1,0 +1,1 @@
+"""Every type of descriptor and mapping, and what a restore needs of each (docs/internals/descriptors.md)."""

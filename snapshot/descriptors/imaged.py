@@ -1,0 +1,92 @@
+"""The table applied to criu's images: the take's verdict on what the job opened after preflight."""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.descriptors import table
+from cw_snapshot.snapshot.descriptors.table import Type
+from cw_snapshot.snapshot.files.records import absolute
+from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
+
+ROWS = {
+    "reg": table.FILE,
+    "isk": table.TCP,
+    "nsf": table.NAMESPACE,
+    "psk": table.RAW,
+    "nlsk": table.NETLINK,
+    "efd": table.EVENTFD,
+    "epfd": table.EPOLL,
+    "sgfd": table.SIGNALFD,
+    "tunf": table.OTHER_DEVICE,
+    "tfd": table.TIMERFD,
+    "ify": table.INOTIFY,
+    "ffy": table.FANOTIFY,
+    "ext": table.UNKNOWN,
+    "usk": table.UNIX,
+    "fifo": table.FIFO,
+    "pipe": table.PIPE,
+    "tty": table.TERMINAL,
+    "memfd": table.MEMFD,
+    "bpf": table.BPF,
+    "pidfd": table.PIDFD,
+}
+"""By the field of `file_entry` that is set (images/fdinfo.proto). Where a field stands for several rows, none
+of them is refused."""
+# criu/include/image.h
+_VMA_AIO = 1 << 13
+_VMA_KNOWN = (1 << 17) - 1
+
+
+def findings(folder: Path, forced: Collection[str]) -> list[Finding]:
+    """Warnings about what the images in `folder` hold and the table refuses.
+
+    :param forced: the codes of preflight's findings, which the user has accepted.
+    """
+    found = []
+    for row, evidence in _rows(folder):
+        if (told := row.refusal) and not (row.forcible and told.code in forced):
+            found.append(replace(told, code=NOT_RESTORABLE, severity=Severity.WARNING, evidence=evidence))
+    return found
+
+
+def _rows(folder: Path) -> Iterator[tuple[Type, str]]:
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    tasks, maps = images.tasks(folder), images.memory_maps(folder)
+    pids = {0, *(number for task in tasks for number in (task.pgid, *task.threads))}
+    spaces = {
+        number
+        for pid in maps
+        for field, number in images.ids(folder, pid).ListFields()
+        if field.name.endswith("_ns_id")
+    }
+    refused = {e.id: row for e in entries if (row := _row_of(e, pids, spaces)).refusal}
+    held = images.holders(folder) if refused else {}
+    yield from ((row, held.get(file, row.name)) for file, row in refused.items())
+    memfds = {entry.id for entry in entries if entry.HasField("memfd")}
+    for pid, mm in maps.items():
+        if mm.exe_file_id in memfds:
+            yield table.MEMFD_PROGRAM, f"the job's pid {pid}"
+        for vma in mm.vmas:
+            if vma.status & (_VMA_AIO | ~_VMA_KNOWN):
+                row = table.AIO if vma.status & _VMA_AIO else table.UNKNOWN
+                yield row, f"the job's pid {pid} mapping {vma.start:x}-{vma.end:x}"
+
+
+def _row_of(entry: Any, pids: Collection[int], spaces: Collection[int]) -> Type:
+    fields = {field.name: value for field, value in entry.ListFields() if field.message_type}
+    if len(fields) != 1:
+        return table.UNKNOWN
+    ((name, file),) = fields.items()
+    if hasattr(file, "fown") and file.fown.pid not in pids:
+        return table.OTHER_OWNER
+    if name == "nsf" and file.ns_id not in spaces:
+        return table.OTHER_NAMESPACE
+    if name == "reg" and stat.S_ISREG(file.mode) and absolute(file.name).startswith("/dev/mqueue/"):
+        return table.QUEUE
+    return ROWS.get(name, table.UNKNOWN)

@@ -1,0 +1,134 @@
+"""File locks and leases: which ones a job held, and whether somebody else has them now.
+
+criu takes a flock or POSIX lock with a call that waits for ever, and fails on an OFD lock or a lease
+(criu/file-lock.c). We ask the file system rather than /proc/locks, which shows neither other nodes nor other
+pid namespaces.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import re
+import signal
+import stat
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import FileRecord, absolute, leading
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import holders, procfs
+from cw_snapshot.snapshot.kernel.roots import Root
+from cw_snapshot.snapshot.kernel.trusted_paths import Held, hold, look
+
+KINDS = {1: "POSIX", 2: "flock", 4: "OFD", 8: "lease"}
+"""By criu's flag (criu/include/file-lock.h)."""
+_FLOCK = struct.Struct("hhqqi4x")
+"""`struct flock`: type, whence, start, length, pid."""
+_LINE = re.compile(r"(FLOCK|POSIX|OFDLCK|LEASE) +\w+ +(READ|WRITE) +\S+ +\w+:\w+:(\d+) (\d+) (\w+)")
+"""Of /proc/locks and fdinfo (proc_locks(5))."""
+_CONFLICTS = {"flock": ("FLOCK",), "POSIX": ("POSIX", "OFDLCK"), "OFD": ("POSIX", "OFDLCK")}
+
+
+@dataclass(frozen=True, slots=True)
+class Lock:
+    """One lock of the job."""
+
+    path: str
+    kind: str
+    write: bool
+    start: int = 0
+    length: int = 0
+    """0: to the end of the file."""
+
+    def conflicts(self, fdinfo: str) -> bool:
+        """Whether a descriptor with this fdinfo has a lock that excludes ours."""
+        if self.kind == "lease":  # any open file does; for a read lease, one that can write
+            return self.write or not re.search(r"^flags:\s*\d*[04]$", fdinfo, re.MULTILINE)
+        return any(
+            kind in _CONFLICTS[self.kind]
+            and (self.write or access == "WRITE")
+            and (last == "EOF" or int(last) >= self.start)
+            and (not self.length or int(first) < self.start + self.length)
+            for kind, access, _, first, last in _LINE.findall(fdinfo)
+        )
+
+
+def imaged(folder: Path) -> list[Lock]:
+    """The locks in criu's images, on files that others can reach by name."""
+    if not (locks := images.locks(folder)):
+        return []
+    deleted = images.remapped(folder)
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    names = {e.id: e.reg.name for e in entries if e.HasField("reg") and not (e.id in deleted or e.reg.ext)}
+    files = {(p, e.fd): e.id for p in {lock.pid for lock in locks} for e in images.descriptors(folder, p)}
+    found = (
+        Lock(absolute(name), KINDS[lock.flag], lock.type == fcntl.F_WRLCK, lock.start, lock.len)
+        for lock in locks
+        if (name := names.get(files.get((lock.pid, lock.fd)))) and lock.flag in KINDS
+    )
+    return list(dict.fromkeys(found))
+
+
+def findings(locks: Iterable[Lock], root: Root) -> Iterator[Finding]:
+    """A refusal for each file on which a lock can't be had. Missing files are for the files' rules."""
+    refused: set[str] = set()
+    for lock in locks:
+        with suppress(OSError), hold(lock.path, root) as file:
+            if lock.path not in refused and _is_taken(lock, file):
+                refused.add(lock.path)
+                others = holders.of_file(lock.path, file.stat)
+                others = (one for one in others if lock.conflicts(procfs.fdinfo(one.pid, one.fd)))
+                who = holders.told(others, "a process on another node, or one that we can't see")
+                yield _refusal(
+                    "somebody else has a file that the job had locked", f"{lock.path} ({lock.kind})", who
+                )
+
+
+def leased(records: Iterable[FileRecord], root: Root) -> Iterator[Finding]:
+    """Refusals about others' leases. Opening such a file waits up to 45 s, and signals the holder."""
+    lines = _LINE.findall((procfs.PROC / "locks").read_text())
+    inodes = {int(inode) for kind, _, inode, _, _ in lines if kind == "LEASE"}
+    for record in leading(records) if inodes else ():
+        with suppress(OSError):
+            file = look(record.path, root)
+            for one in holders.of_file(record.path, file) if file.st_ino in inodes else ():
+                held = {line[:2] for line in _LINE.findall(procfs.fdinfo(one.pid, one.fd))}
+                if ("LEASE", "WRITE") in held or (("LEASE", "READ") in held and record.writable):
+                    yield _refusal("somebody else has a lease on a file of the job", record.path, f"by {one}")
+
+
+def _refusal(what: str, file: str, who: str) -> Finding:
+    fix = "end that process, or wait for it; it may be another run of this job"
+    return Finding("file-lock", Severity.REFUSAL, what, f"{file}, held {who}", fix)
+
+
+def _is_taken(lock: Lock, file: Held) -> bool:
+    """A flock or lease can only be tested by taking it for an instant."""
+    if not (stat.S_ISREG(file.stat.st_mode) or stat.S_ISDIR(file.stat.st_mode)):
+        return False  # opening a FIFO or device has effects
+    fd = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    try:
+        kind = fcntl.F_WRLCK if lock.write else fcntl.F_RDLCK
+        if lock.kind == "lease":
+            fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)  # SIGIO would kill us
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, kind)
+            return False
+        if lock.kind == "flock":
+            try:
+                fcntl.flock(fd, (fcntl.LOCK_EX if lock.write else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+                return False
+            except OSError as error:
+                if error.errno != errno.EBADF:  # NFS, where it is a POSIX lock of the whole file (flock(2))
+                    raise
+        asked = _FLOCK.pack(kind, os.SEEK_SET, lock.start, lock.length, 0)
+        return bool(_FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_OFD_GETLK, asked))[0] != fcntl.F_UNLCK)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(fd)

@@ -1,0 +1,116 @@
+"""What a tree's descriptors and mappings need of a node, besides files, folders and ports."""
+
+from __future__ import annotations
+
+import socket
+import stat
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, fields
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.descriptors import locks as file_locks
+from cw_snapshot.snapshot.descriptors.locks import Lock
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, absolute
+
+KEY = "node_needs"
+"""In a tree's metadata. Snapshots of the first two releases lack it."""
+_ESTABLISHED = 1
+_EXTERNAL = 1
+"""USK_EXTERN (criu/sk-unix.c)."""
+_HUGE_SHIFT, _MAP_NORESERVE = 26, 0x4000
+
+
+@dataclass(frozen=True, slots=True)
+class NodeNeeds:
+    """Everything here is known from criu's images."""
+
+    locks: list[Lock] = field(default_factory=list)
+    special_files: list[dict[str, Any]] = field(default_factory=list)
+    """Devices and symbolic links: `path` and `mode`."""
+    deleted_in: list[str] = field(default_factory=list)
+    """The folders of deleted files."""
+    filled_fifos: list[str] = field(default_factory=list)
+    """Those with unread bytes, which criu writes again."""
+    abstract_names: list[str] = field(default_factory=list)
+    """Of unix sockets, as TYPE:HEX. Each socket type has its own names."""
+    interfaces: list[str] = field(default_factory=list)
+    """Names, or `#INDEX` for a packet socket."""
+    dual_stack: list[str] = field(default_factory=list)
+    """`tcp:PORT` or `udp:PORT` of IPv6 sockets that are bound to every IPv4 address too."""
+    huge_pages: list[dict[str, int]] = field(default_factory=list)
+    """`bytes`, and the page size's `exponent` of two; 0 for the node's default size."""
+
+    def to_json(self) -> dict[str, Any]:
+        return {name: value for name, value in asdict(self).items() if value}
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any]) -> NodeNeeds:
+        """Names that a later version adds are skipped."""
+        known = {f.name: data[f.name] for f in fields(cls) if f.name in data}
+        return cls(**{**known, "locks": [Lock(**lock) for lock in data.get("locks", ())]})
+
+
+def imaged(folder: Path) -> NodeNeeds:
+    """The needs of the images in `folder`."""
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    needs = NodeNeeds(file_locks.imaged(folder))
+    regs = {e.id: e.reg for e in entries if e.HasField("reg") and not e.reg.ext}
+    deleted = images.remapped(folder)
+    gone = {absolute(regs[file].name) for file in deleted if file in regs}
+    needs.deleted_in.extend(
+        sorted({str(Path(path).parent) for path in gone if not path.startswith(KERNEL_S_OWN)})
+    )
+    for file in deleted | {e.tty.regf_id or e.id for e in entries if e.HasField("tty")}:
+        regs.pop(file, None)  # criu makes those
+    special = {
+        absolute(r.name): r.mode for r in regs.values() if stat.S_ISCHR(r.mode) or stat.S_ISLNK(r.mode)
+    }
+    needs.special_files.extend(
+        {"path": path, "mode": mode} for path, mode in special.items() if not path.startswith(KERNEL_S_OWN)
+    )
+    if fifos := {e.fifo.pipe_id: e.fifo.regf_id or e.id for e in entries if e.HasField("fifo")}:
+        filled = (fifos.get(pipe) for pipe in images.filled_pipes(folder / "fifo-data.img"))
+        needs.filled_fifos.extend(absolute(regs[file].name) for file in filled if file in regs)
+    interfaces = set()
+    for entry in entries:
+        if entry.HasField("isk"):
+            isk = entry.isk
+            interfaces |= {isk.ifname, isk.opts.so_bound_dev}
+            kind = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}.get(isk.proto)
+            if (
+                kind
+                and isk.family == socket.AF_INET6
+                and isk.src_port
+                and not (isk.v6only or any(isk.src_addr))
+            ):
+                needs.dual_stack.append(f"{kind}:{isk.src_port}")
+        elif entry.HasField("psk") and entry.psk.ifindex:
+            interfaces.add(f"#{entry.psk.ifindex}")
+        elif entry.HasField("usk") and _binds_abstract(entry.usk):
+            needs.abstract_names.append(f"{entry.usk.type}:{entry.usk.name.hex()}")
+    needs.interfaces.extend(sorted(interfaces - {""}))
+    needs.huge_pages.extend({"exponent": e, "bytes": size} for e, size in _huge_bytes(folder).items())
+    return needs
+
+
+def _binds_abstract(usk: Any) -> bool:
+    """criu leaves a connected stream without its name (criu/sk-unix.c, bind_unix_sk)."""
+    connected = usk.type != socket.SOCK_DGRAM and usk.state == _ESTABLISHED
+    return usk.name[:1] == b"\0" and not connected and not usk.uflags & _EXTERNAL
+
+
+def _huge_bytes(folder: Path) -> Counter[int]:
+    """What mmap(2) reserves. Of a shared object only its largest mapping counts, so this is a lower bound."""
+    total, shared = Counter[int](), Counter[int]()
+    for pid in (task.ns_pid for task in images.tasks(folder) if images.has_memory(folder, task.ns_pid)):
+        for vma in images.vmas(folder, pid):
+            if vma.hugetlb and not vma.flags & _MAP_NORESERVE:
+                size = vma.end - vma.start
+                if not vma.flags & images.MAP_PRIVATE:
+                    size = max(0, size - shared[vma.file_id])
+                    shared[vma.file_id] += size
+                total[vma.flags >> _HUGE_SHIFT] += size
+    return total

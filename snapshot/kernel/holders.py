@@ -1,0 +1,46 @@
+"""Finding who has something open. It reads every process of the node: use it to explain a conflict."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+from cw_snapshot.snapshot.kernel import procfs
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """One descriptor of one process."""
+
+    pid: int
+    comm: str
+    fd: int
+    target: str
+
+    def __str__(self) -> str:
+        return f"pid {self.pid} ({self.comm}) fd {self.fd}"
+
+
+def find(wanted: Callable[[str], bool]) -> Iterator[Holder]:
+    """The descriptors with a wanted link text. No file system is asked: one of them may hang."""
+    for pid in (int(name) for name in os.listdir(procfs.PROC) if name.isdigit()):
+        with suppress(procfs.ProcessGoneError, PermissionError):
+            for one in procfs.descriptors(pid):
+                if wanted(one.target):
+                    yield Holder(pid, procfs.read_stat(pid).comm, one.fd, one.target)
+
+
+def of_file(path: str, file: os.stat_result) -> Iterator[Holder]:
+    """Those of a file. In another mount namespace only the last part of its path is the same."""
+    end = path[path.rindex("/") :]
+    for holder in find(lambda target: target.endswith(end)):
+        with suppress(OSError):
+            if os.path.samestat(file, (procfs.PROC / f"{holder.pid}/fd/{holder.fd}").stat()):
+                yield holder
+
+
+def told(holders: Iterable[Holder], unknown: str = "an unknown process") -> str:
+    """The first of them, for a finding's evidence."""
+    return f"by {next(iter(holders), unknown)}"
