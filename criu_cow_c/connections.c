@@ -19,7 +19,7 @@ union message {
 	char bytes[8192];
 };
 
-enum action { COUNT, DESTROY, DESTROY_ORPHANS };
+enum action { COUNT, DESTROY };
 
 struct search {
 	const char *table;
@@ -91,7 +91,7 @@ static int search_family(const struct search *search, unsigned char family)
 			const struct inet_diag_msg *sock = NLMSG_DATA(head);
 			if (head->nlmsg_type != SOCK_DIAG_BY_FAMILY)
 				return found;
-			if ((search->action == DESTROY_ORPHANS && sock->idiag_inode) || !is_listed(search, sock))
+			if (!is_listed(search, sock))
 				continue;
 			found++;
 			wanted.id = sock->id;
@@ -119,24 +119,14 @@ static int search_all(const char *table, unsigned states, enum action action)
 	return found;
 }
 
-static void destroy_all(const char *table, unsigned states, enum action action)
+void cw_connections_end(const char *table)
 {
 	/* A listing may skip sockets when others vanish under it. */
-	for (int round = 0; round < 8 && search_all(table, states, action); round++)
+	for (int round = 0; round < 8 && search_all(table, 0xfff & ~(1u << TCP_LISTEN | 1u << TCP_CLOSE), DESTROY); round++)
 		;
 }
 
-void cw_connections_end(const char *table)
-{
-	destroy_all(table, 0xfff & ~(1u << TCP_LISTEN | 1u << TCP_CLOSE), DESTROY);
-}
-
 enum { CLOSING = 1u << TCP_FIN_WAIT1 | 1u << TCP_CLOSING | 1u << TCP_LAST_ACK };
-
-void cw_connections_end_orphans(const char *table)
-{
-	destroy_all(table, CLOSING | 1u << TCP_FIN_WAIT2, DESTROY_ORPHANS);
-}
 
 int cw_connections_closing(const char *table)
 {

@@ -7,9 +7,6 @@
  * CONFIG_INET_DIAG_DESTROY. */
 void cw_connections_end(const char *table);
 
-/* The same, only for closing ones that no process holds any more. */
-void cw_connections_end_orphans(const char *table);
-
 /* How many are closed but still have data or their FIN to deliver. */
 int cw_connections_closing(const char *table);
 

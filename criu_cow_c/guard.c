@@ -3,7 +3,6 @@
  *   cw-guard --log FILE FOLDER    watch; started before the first SIGSTOP
  *   cw-guard --now FOLDER         the process has died, or criu has: repair now
  *   cw-guard --silence TABLE PID...  end the connections that a move has locked, without a packet
- *   cw-guard --orphans TABLE      end those of a lock that a dead job has left behind
  *
  * FOLDER is the work folder of a take or restore. Its file `guard` records the operation's state
  * (docs/internals/guard.md). The operation removes the folder when it finishes, that file last. The guard
@@ -372,10 +371,6 @@ int main(int argc, char **argv)
 		for (char **pid = argv + 3; *pid; pid++)
 			cw_set_tcp_repair(&(struct cw_pids){ .pid = &(pid_t){ atoi(*pid) }, .count = 1 });
 		cw_connections_end(argv[2]);
-		return OK;
-	}
-	if (argc == 3 && !strcmp(argv[1], "--orphans")) {
-		cw_connections_end_orphans(argv[2]);
 		return OK;
 	}
 	if (!now && (argc != 4 || strcmp(argv[1], "--log"))) {

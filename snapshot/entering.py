@@ -30,7 +30,7 @@ class NamespaceChangedError(CwError):
     """Process {pid} moved to another namespace ({kinds}) after the take had checked it. The job keeps
     running.
 
-    Fix: take again, which checks the new namespace.
+    Fix: the job keeps changing namespaces; take it once it has finished starting.
     """
 
     exit_code = ExitCode.ABORTED

@@ -129,6 +129,7 @@ class GpuNodeTake(NodeTake):
 
     def lock(self) -> None:
         """Finish queued GPU work and block new work."""
+        self.drain.begin(self.tree, self.claim()[1].lock_table)  # held threads accept nothing
         self._begun = time.monotonic()
         self._gpu.lock(LOCK)
         self._locked = time.monotonic()

@@ -64,6 +64,10 @@ class PauseTimes:
     def mark(self, name: str) -> None:
         setattr(self, name, time.monotonic() - self.begin)
 
+    def left_of(self, pause: timedelta) -> timedelta:
+        """What is left of a pause that may last so long."""
+        return max(pause - timedelta(seconds=time.monotonic() - self.begin), timedelta())
+
     def to_json(self) -> dict[str, float]:
         names = ("stopped", "frozen", "dumped", "read", "shadowed", "went")
         return {name: round(getattr(self, name), 6) for name in names}

@@ -17,7 +17,7 @@ with DataLoader workers crashed).
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -58,6 +58,7 @@ from cw_snapshot.snapshot.network.addresses import AddressMap, rewrite
 from cw_snapshot.snapshot.phases import RestoreLimits
 from cw_snapshot.snapshot.placeholder import Placeholder
 from cw_snapshot.snapshot.restored_files import RestoredFiles
+from cw_snapshot.snapshot.tcp import resets
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _NOWHERE = Path(os.devnull)
@@ -307,9 +308,12 @@ class NodeRestore:
         self._locked = True
         if self._table:
             self._guard.lock_table(self._table)
-            network_lock.hold(self._table, self.images)
-        else:
-            network_lock.lock(self.images)
+        network_lock.lock(self.images, self._table)
+
+    def reset(self, connections: Iterable[Sequence[int]]) -> None:
+        """After :meth:`skeleton`, reset the connections with these local and remote ports."""
+        with self._landing.network():
+            self.notes += resets.reset(self.images, {(local, remote) for local, remote in connections})
 
     def unlock(self) -> None:
         """Unlock the connections. Call it as soon as the other ends exist: while they are locked, the

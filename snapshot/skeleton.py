@@ -31,7 +31,7 @@ _RSEQ_BYTES = 32
 class PidTakenError(CwError):
     """The job has just started a task with pid {pid}, which the criu that was to restore it has, too.
 
-    Fix: try again; criu then gets another pid.
+    Fix: raise kernel.pid_max on the destination, or use `take --stop` and `restore --nodes`.
     """
 
     exit_code = ExitCode.ABORTED

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import errno
 import os
-import time
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -51,6 +50,7 @@ from cw_snapshot.snapshot.preflight import headroom, orphan_findings, restorabil
 from cw_snapshot.snapshot.preflight import rules as preflight
 from cw_snapshot.snapshot.take_errors import PauseExceededError, ShadowMakerFailedError
 from cw_snapshot.snapshot.taken_files import TakenFiles
+from cw_snapshot.snapshot.tcp.drain import Drain
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _SPARE_ROOM = 1024
@@ -65,7 +65,10 @@ class NodeTake:
     :param log_level: criu's log level.
     :param guard_log: file in which the guard logs its actions, if any.
     :param fault: test switch for the shadow maker.
+    :param alone: the tree is the whole job.
     """
+
+    _drain_for = "take"
 
     def __init__(
         self,
@@ -77,6 +80,7 @@ class NodeTake:
         guard_log: Path = Path(os.devnull),
         log_level: int = LOG_LEVEL,
         fault: Fault | None = None,
+        alone: bool = True,
     ) -> None:
         self.tree = tree
         self._criu = criu
@@ -111,6 +115,7 @@ class NodeTake:
         """Pids that resume by themselves."""
         self._shrinking: frozenset[int] = frozenset()
         """Pids whose shadows free their pages as they are read."""
+        self.drain = Drain(self._drain_for, name, limits.open, alone=alone)
         self.times = PauseTimes()
         self.without_shadow: list[str] = []
         """Processes whose pages were read during the stop, and why."""
@@ -187,6 +192,7 @@ class NodeTake:
             self._session.wait_ready(self._limits.open)
         finally:
             os.close(flags_fd)
+        self.drain.begin(self.tree, guard.lock_table)
 
     # -- the pause ----------------------------------------------------------------------
 
@@ -206,6 +212,7 @@ class NodeTake:
         session.dump(self._left(self._limits.skeleton))
         self.times.mark("dumped")
         self._threads = skeleton.stopped_threads(self._images, self.tree)
+        self.drain.check(self._images, self.tree.root.pid)
         self._read_while_stopped()
         self.times.mark("read")
 
@@ -217,8 +224,7 @@ class NodeTake:
         """What is left of the pause, at most `limit`."""
         if self._limits.pause is None:
             return limit
-        passed = timedelta(seconds=time.monotonic() - self.times.begin)
-        return min(limit, max(self._limits.pause - passed, timedelta()))
+        return min(limit, self.times.left_of(self._limits.pause))
 
     @property
     def _running_session(self) -> DumpSession:
@@ -289,6 +295,7 @@ class NodeTake:
         guard.refuse_if_acted()
         trees.go(self.tree.members, self.tree.stopped_before | self._go_on)
         self.times.mark("went")
+        self.drain.end()
         guard.went()
         self._stood_still = timedelta(seconds=self.times.went)
 
@@ -390,3 +397,4 @@ class NodeTake:
         for part in (self._session, self._pages, self._journal):
             if part is not None:
                 part.close()
+        self.drain.end()

@@ -8,7 +8,7 @@ from cw_snapshot.errors import CwError, ExitCode
 class TreeChangedError(CwError):
     """The dumped tree is not the one that was stopped; the job keeps running.
 
-    Fix: take again.
+    Fix: find out what resumes or kills the job's processes during the pause.
     """
 
     exit_code = ExitCode.ABORTED

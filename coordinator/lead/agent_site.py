@@ -41,6 +41,7 @@ from cw_snapshot.coordinator.records.operations import new_name
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError, UsageError
+from cw_snapshot.snapshot.tcp import resets
 from cw_snapshot.storage.broker import LocalBroker
 from cw_snapshot.storage.commit import Commit
 from cw_snapshot.storage.index import ChunkIndex
@@ -197,6 +198,15 @@ class AgentSite(Site):
             return None
         return Replication(self.cluster, self.settings, self.op, self.nodes, repository)
 
+    def _node_addresses(self) -> set[str]:
+        return {
+            address for facts in self._facts.values() for i in facts.interfaces for address in i.addresses
+        }
+
+    def _brief(self, facts: Mapping[str, Facts]) -> None:
+        assert self._links is not None
+        self._links.brief(facts)
+
     def knows_nccl(self, job: str) -> bool:
         return all(facts.protocol >= NCCL_PROTOCOL for facts in self.connect(job, self.nodes).values())
 
@@ -320,7 +330,8 @@ class AgentSite(Site):
         job = commit.summary.get("cluster_job") or {}
         former, management = job.get("former_addresses", {}), self._addresses(management=True)
         placement = place_into(old, nodes, self.interfaces, former, request.into, management=management)
-        return Landing(nodes, 0, placement.after_moves(job), any("gpu" in tree for _, tree in taken))
+        gpu, outside = any("gpu" in tree for _, tree in taken), resets.outside([tree.sockets for tree in old])
+        return Landing(nodes, 0, placement.after_moves(job), gpu, outside=outside)
 
     def raise_restore_failure(self, job: str, done: Conducted, landing: Landing) -> None:
         outcome = done.barrier.outcome

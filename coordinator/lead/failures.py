@@ -10,7 +10,8 @@ from cw_snapshot.coordinator.protocol.barrier import Outcome, Phase
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError, ExitCode
 
-_CONSEQUENCES = ("page-link", "move-called-off", "node-gave-up")
+CONSEQUENCES = ("page-link", "move-called-off", "node-gave-up")
+"""Codes of errors that follow from another member's."""
 
 
 class RestoreAbortedError(CwError):
@@ -117,7 +118,7 @@ def of_move(done: Conducted) -> Exception:
     if done.raised is not None and not isinstance(done.raised, InterruptedBySignalError):
         return done.raised
     # One member's failure breaks its partner's link, and that may be reported first.
-    errors = sorted(done.errors.values(), key=lambda error: error.code in _CONSEQUENCES)
+    errors = sorted(done.errors.values(), key=lambda error: error.code in CONSEQUENCES)
     first = errors[0] if errors and errors[0].code != "move-called-off" and not done.raised else None
     refused = (ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)
     if first and first.exit_code in refused and done.barrier.phase in (Phase.PLAN, Phase.AHEAD, Phase.OPEN):

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from functools import partial
 
-from cw_snapshot.coordinator.lead import failures, leases
+from cw_snapshot.coordinator.lead import connections, failures, leases
 from cw_snapshot.coordinator.lead.agent_site import AgentSite
 from cw_snapshot.coordinator.lead.cluster_jobs import ask_everybody, job_addresses, trees_of
 from cw_snapshot.coordinator.lead.conduct import Conductor
@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.lead.move_plan import TREE_FIELDS, MoveReport, Move
 from cw_snapshot.coordinator.lead.move_verdict import Settled, located, settle
 from cw_snapshot.coordinator.lead.placement import member_names
 from cw_snapshot.coordinator.lead.rerouting import Rerouting
+from cw_snapshot.coordinator.lead.retry import Attempt, retried
 from cw_snapshot.coordinator.lead.site import Progress
 from cw_snapshot.coordinator.node.preflight import MoveRefusedError, refusals_that_stand
 from cw_snapshot.coordinator.protocol import deadlines
@@ -74,8 +75,14 @@ def migrate(
     :raises CwError: after exit codes 2 to 4 the job runs where it was. With 10 it waits or is harmed, and
         the message says what to do.
     """
+    return retried(partial(_attempt, request, site, progress, plan_only=plan_only))
+
+
+def _attempt(
+    request: MoveRequest, site: AgentSite, progress: Progress, attempt: Attempt, *, plan_only: bool
+) -> MoveReport:
     options = {"from": list(request.sources), "to": list(request.destinations), "force": request.force}
-    report = MoveReport(request.job)
+    report = MoveReport(request.job, retries=attempt.earlier)
     with site.session("migrate", request.job, None if plan_only else {"options": options}, progress):
         job = site.job(request.job)
         if earlier := site.store.cluster.open_move(job.id):
@@ -88,7 +95,8 @@ def migrate(
         )
         moves = dict(zip(request.sources, destinations, strict=True))
         try:
-            _Move(request, job, moves, site, report, plan_only=plan_only).lead()
+            _Move(request, job, moves, site, report, plan_only=plan_only).lead(attempt)
+            report.notes += attempt.notes
         finally:
             if site.op:
                 site.op.result = report.to_json()
@@ -171,7 +179,8 @@ class _Move:
             )
         return orders
 
-    def lead(self) -> None:
+    def lead(self, attempt: Attempt) -> None:
+        attempt.conducted = self._done
         try:
             self._conductor.run(self._prepare)
         except Exception as error:
@@ -233,6 +242,7 @@ class _Move:
                 raise MoveRefusedError(bad)
             self._site.stage("pause")
         elif phase is Phase.REBUILD:
+            self._check_connections()
             routes = partial(self._rerouting.routes, sockets=self._sockets)
             self._links.brief({member: {"routes": routes(tree)} for tree, member in enumerate(self._after)})
         elif phase is Phase.YIELD:
@@ -245,6 +255,13 @@ class _Move:
         elif phase is Phase.COMPLETE:  # before the sources end, or the job would seem to have died
             assert self._open is not None
             self._jobs.note_verdict(self._open, Verdict.WENT)
+
+    def _check_connections(self) -> None:
+        """The plan has seen only the connections of its own moment."""
+        ends = connections.reported(self._of_sources(Phase.SKELETON).values())
+        late = self._rerouting.refuse_lost(self._sockets, ends)
+        if late and not self._request.force:
+            raise connections.LateOutsideConnectionError(evidence=late)
 
     @property
     def _sockets(self) -> dict[int, list[Facts]]:

@@ -94,6 +94,8 @@ class MoveReport:
     phase_seconds: Mapping[str, float] = field(default_factory=dict)
     snapshot: str | None = None
     """The one by which the job was restarted, if it could not move alive."""
+    retries: list[Facts] = field(default_factory=list)
+    """What ended each earlier attempt."""
 
     @property
     def predicted_pause_seconds(self) -> float | None:
@@ -120,5 +122,6 @@ class MoveReport:
             **{key: sum(tree[key] for tree in self.trees) if key in known else None for key in _SUMS},
             "phase_seconds": dict(self.phase_seconds),
             "findings": [finding.to_json() for finding in self.findings],
+            "retries": self.retries,
             "notes": self.notes,
         }

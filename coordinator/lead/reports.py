@@ -74,6 +74,8 @@ class TakeReport:
     recoverable_seconds: float | None = None
     """None unless the snapshot is in the caches of two nodes."""
     stopped_job: bool = False
+    retries: list[Facts] = field(default_factory=list)
+    """What ended each earlier attempt."""
     notes: list[str] = field(default_factory=list)
     local: TreeReport | None = None
     """The full account, where the tree is on this machine."""
@@ -110,6 +112,7 @@ class TakeReport:
         common = {
             "job": self.job,
             "snapshot": self.snapshot,
+            "retries": self.retries,
             "notes": self.notes,
             "phase_durations": self.phase_durations,
         }

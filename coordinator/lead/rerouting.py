@@ -14,13 +14,19 @@ from cw_snapshot.coordinator.lead.placement import Interfaces, paired
 from cw_snapshot.coordinator.protocol.orders import Readdressing
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob
 from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel.tcp_diag import State
 from cw_snapshot.snapshot.network.moved import flow_of
 from cw_snapshot.snapshot.network.route_records import Flow, Redirect
+from cw_snapshot.snapshot.tcp import unheld
+from cw_snapshot.snapshot.tcp.unheld import Unheld
 
 Sockets = Mapping[int, Sequence[Mapping[str, Any]]]
 """Those of each moving tree, as :func:`cw_snapshot.snapshot.describe.sockets` writes them."""
 
 _ANY = str(ip_address(0))
+_CONNECTING = f"{State.SYN_SENT:d}"
+_RECEIVING = ("established", f"{State.FIN_WAIT1:d}", f"{State.FIN_WAIT2:d}")
+"""States, as in `Sockets`."""
 _Port = tuple[str, str, int]
 """Kind, address and port."""
 
@@ -33,6 +39,8 @@ class _Survey:
     after: ClusterJob
     peers: dict[str, list[Flow]]
     """TCP connections to moving trees as their other ends have them, by those ends' address."""
+    outside: dict[int, list[Flow]]
+    """The TCP connections of each moving tree that can't be kept."""
 
 
 class Rerouting:
@@ -79,14 +87,8 @@ class Rerouting:
         return list(dict.fromkeys(found))
 
     def _findings(self, tree: int, sockets: Sockets) -> Iterator[Finding]:
-        nodes, node = self._job.nodes, self._job.nodes[tree]
-        kept = {a for n in nodes if n not in self._moves for a in self._addresses[n]}
-        kept -= set(self._addresses[node])
-        ends = {
-            f[:3] for t in sockets for f, _ in _flows(sockets[t]) if nodes[t] == node or f.local in self._new
-        }
-        ends |= set(self._ports(sockets))
-        wild = {(kind, port) for kind, address, port in ends if ip_address(address).is_unspecified}
+        node = self._job.nodes[tree]
+        outside = set(self._leading_outside(tree, sockets))
         for flow, _ in _flows(sockets[tree]):
             where, local = f"tree {tree}: {flow.kind} {flow.local}:{flow.local_port}", ip_address(flow.local)
             if flow.local not in self._own[node] and not (local.is_loopback or local.is_unspecified):
@@ -97,12 +99,42 @@ class Rerouting:
                     where,
                     "move to a node with the same interfaces and address families",
                 )
-            elif flow.remote_port and not (
-                flow.remote in kept
-                or (flow.kind, flow.remote, flow.remote_port) in ends
-                or (local.is_loopback and (flow.kind, flow.remote_port) in wild)
-            ):
+            elif flow in outside:
                 yield _outside(flow.kind, f"{where} -> {flow.remote}:{flow.remote_port}")
+
+    def _leading_outside(self, tree: int, sockets: Sockets) -> Iterator[Flow]:
+        nodes, node = self._job.nodes, self._job.nodes[tree]
+        kept = {a for n in nodes if n not in self._moves for a in self._addresses[n]}
+        kept -= set(self._addresses[node])
+        ends = {
+            f[:3] for t in sockets for f, _ in _flows(sockets[t]) if nodes[t] == node or f.local in self._new
+        }
+        ends |= set(self._ports(sockets))
+        wild = {(kind, port) for kind, address, port in ends if ip_address(address).is_unspecified}
+        for flow, state in _flows(sockets[tree]):
+            if not flow.remote_port or flow.remote in kept or (flow.kind, *flow[3:]) in ends:
+                continue
+            loopback = ip_address(flow.local).is_loopback
+            # One that is connecting starts over. A peer that has closed may have been a process of the job.
+            done = flow.kind == "tcp" and state not in _RECEIVING and (loopback or flow.remote in self._new)
+            if not (done or state == _CONNECTING or (loopback and (flow.kind, flow.remote_port) in wild)):
+                yield flow
+
+    def refuse_lost(self, sockets: Sockets, ends: Sequence[Unheld]) -> list[str]:
+        """Judge the dumped trees, and the connection ends that their dumps have left out.
+
+        :returns: the connections to the outside, which the move would reset.
+        :raises ConnectionInTransitError: a connection within the job would be lost.
+        """
+        ours = {address for node in self._job.nodes for address in self._addresses[node]}
+        queued = [one for one in ends if one.queued and not one.empty]
+        unheld.refuse(one for one in queued if one.within_node or one.remote in ours)
+        if ends:  # a closed socket stays behind, and still reaches the trees that stay
+            flows = (f for told in sockets.values() for f, state in _flows(told) if state in _RECEIVING)
+            unheld.refuse(unheld.awaited(ends, {(flow.local_port, flow.remote_port) for flow in flows}))
+        outside = (flow for flows in self._survey(sockets).outside.values() for flow in flows)
+        held = [f"{f.local}:{f.local_port} -> {f.remote}:{f.remote_port}" for f in outside]
+        return held + unheld.described(queued)
 
     def routes(self, tree: int, sockets: Sockets) -> dict[str, Any]:
         """What :class:`cw_snapshot.snapshot.network.routes.Routes` needs for any tree of the job, as JSON."""
@@ -114,6 +146,7 @@ class Rerouting:
             "here": here,
             "connections": [] if moving else [list(f) for a in here for f in survey.peers.get(a, ())],
             "own": [list(f._replace(local=self._now(f.local), remote=self._now(f.remote))) for f in own],
+            "outside": [[f.local_port, f.remote_port] for f in survey.outside.get(tree, ())],
             "aliases": survey.after.aliases,
             "redirects": survey.after.redirects,
             "retired": [
@@ -142,7 +175,8 @@ class Rerouting:
                 redirects=_listed(self._redirects(ports)),
                 aliases=_listed(self._aliases(ports)),
             )
-            self._surveyed = _Survey(dict(sockets), after, peers)
+            outside = {t: [f for f in self._leading_outside(t, sockets) if f.kind == "tcp"] for t in sockets}
+            self._surveyed = _Survey(dict(sockets), after, peers, outside)
         return self._surveyed
 
     def _ports(self, sockets: Sockets) -> Iterator[_Port]:

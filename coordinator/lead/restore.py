@@ -111,7 +111,7 @@ def _orders(
             commit.snapshot,
             node.ref,
             landing.incarnation,
-            (records[tree] or {}) | of_start,
+            (records[tree] or {}) | of_start | {"outside": landing.outside[tree] if landing.outside else []},
             request.files,
             request.redirect_to,
             site.settings.trust,

@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Protocol
 
+from cw_snapshot.coordinator.lead import connections
 from cw_snapshot.coordinator.lead.conduct import Conducted
 from cw_snapshot.coordinator.lead.placement import Placement
 from cw_snapshot.coordinator.lead.reports import TakeReport
@@ -28,6 +29,7 @@ from cw_snapshot.coordinator.records.owners import ROOT, owner_of
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import interruptible
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.tcp import unheld
 from cw_snapshot.storage.commit import Commit
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.repository import Repository
@@ -64,6 +66,8 @@ class Landing:
     """Members may have to wait for each other's GPUs."""
     confirm: Callable[[], None] = lambda: None
     """Called before any file changes; raises if the job turns out to run elsewhere."""
+    outside: Sequence[Sequence[tuple[int, int]]] = ()
+    """On nodes: the ports of each tree's connections that lead out of the job."""
 
 
 class Site(ABC):
@@ -173,6 +177,29 @@ class Site(ABC):
     def replication(self, repository: Repository) -> Replication | None:
         """The caches' part in this session's take, if any of its nodes has one."""
         return None
+
+    def check_connections(self, dumps: Mapping[str, Facts], *, force: bool) -> list[str]:
+        """Before SHADOW: judge the connection ends that the members' dumps have left out.
+
+        :returns: what `force` has let pass.
+        :raises ConnectionInTransitError: the snapshot may lack what a process of the job has sent.
+        """
+        ends = connections.reported(dumps.values())
+        if not ends:
+            return []
+        addresses = {address for facts in dumps.values() for address in facts.get("addresses", ())}
+        doubtful = connections.of_departed_clients(ends, addresses | self._node_addresses())
+        if doubtful and not force:
+            hint = "if those clients are not part of the job, --force leaves their connections out"
+            raise unheld.ConnectionInTransitError(evidence=[*unheld.described(doubtful), hint])
+        self._brief(connections.briefs(dumps))
+        return unheld.described(doubtful)
+
+    def _node_addresses(self) -> set[str]:
+        return set()
+
+    def _brief(self, facts: Mapping[str, Facts]) -> None:  # noqa: B027
+        """Give members facts along with the next phase. A single one knows them already."""
 
     def knows_nccl(self, job: str) -> bool:
         """Whether all nodes can take communicators down. If not, they refuse jobs that have any."""

@@ -5,12 +5,13 @@ from __future__ import annotations
 import time
 from dataclasses import replace
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 
 from cw_snapshot.coordinator.lead.conduct import Conducted, Conductor
 from cw_snapshot.coordinator.lead.placement import member_names
 from cw_snapshot.coordinator.lead.reports import TakePlan, TakeReport
 from cw_snapshot.coordinator.lead.requests import TakeRequest
+from cw_snapshot.coordinator.lead.retry import Attempt, retried
 from cw_snapshot.coordinator.lead.site import Progress, Quiet, Site
 from cw_snapshot.coordinator.lead.wrong_clocks import notes_of_take
 from cw_snapshot.coordinator.node.take_errors import NotEndedError, TakeAbortedError, obstacles
@@ -37,12 +38,18 @@ def take(request: TakeRequest, site: Site, repository: Repository, progress: Pro
     check_identity("job id", request.job)
     if request.name is not None:
         check_identity("snapshot name", request.name)
+    return retried(partial(_attempt, request, site, repository, progress))
+
+
+def _attempt(
+    request: TakeRequest, site: Site, repository: Repository, progress: Progress, attempt: Attempt
+) -> TakeReport:
     options = {name: getattr(request, name) for name in ("stop", "name", "force", "collapse", "gpu")}
-    report = TakeReport(request.job, nodes=site.nodes)
+    report = TakeReport(request.job, nodes=site.nodes, retries=attempt.earlier, notes=attempt.notes)
     with site.session("take", request.job, {**site.check(request), "options": options}, progress):
         assert site.op is not None
         try:
-            _take(request, site, repository, report)
+            _take(request, site, repository, report, attempt)
         except InterruptedBySignalError as error:
             raise TakeAbortedError(cause=error.message, fix="take again.") from error
         except CwError as error:
@@ -84,7 +91,9 @@ def _conductor(
     return Conductor(barrier, links, deadlines.take_phases(pause, gpu=request.gpu), site.bytes_done, cut)
 
 
-def _take(request: TakeRequest, site: Site, repository: Repository, report: TakeReport) -> None:
+def _take(
+    request: TakeRequest, site: Site, repository: Repository, report: TakeReport, attempt: Attempt
+) -> None:
     site.stage("preflight")
     # First: a store that does not answer must cost the job nothing.
     if request.name is not None:
@@ -93,7 +102,7 @@ def _take(request: TakeRequest, site: Site, repository: Repository, report: Take
     caches = site.replication(repository)
     shelf = caches.shelf if caches and not caches.why_not and not request.stop else ""
     conductor = _conductor(request, site, repository, index, shelf)
-    report.local = site.tree_report
+    report.local, attempt.conducted = site.tree_report, conductor.result
 
     @cache
     def draft() -> Commit:
@@ -108,6 +117,9 @@ def _take(request: TakeRequest, site: Site, repository: Repository, report: Take
                 report.recoverable_seconds = round(time.monotonic() - site.begun, 3)
                 site.op.recoverable(draft().snapshot, report.recoverable_seconds)
                 caches.drop_older()
+        if phase is Phase.SHADOW:
+            for lost in site.check_connections(conductor.result.facts[Phase.SKELETON], force=request.force):
+                report.warn("tcp-unaccepted", f"not in the snapshot: {lost}")
         site.before(phase)
         if phase is Phase.STOP:
             report.paused_at = round(time.time(), 3)

@@ -96,6 +96,7 @@ class DestinationWork(MoveWork):
 
     def _rebuild(self) -> None:
         self._arriving.rebuild(lambda made: write_json(self._footprint, made.to_json(), durable=False))
+        self._arriving.reset(self._heard["routes"].get("outside", ()))
         self._register()
 
     def _register(self) -> None:

@@ -60,7 +60,7 @@ class SourceWork(MoveWork):
             Phase.AHEAD: self._ahead,
             Phase.OPEN: self._tree.open,
             Phase.STOP: self._tree.stop,
-            Phase.SKELETON: lambda: {"sockets": self._tree.skeleton()},
+            Phase.SKELETON: lambda: {"sockets": self._tree.skeleton(), **self._tree.connections.facts},
             Phase.REBUILD: self._tree.drain,
         }
 

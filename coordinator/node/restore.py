@@ -48,6 +48,7 @@ from cw_snapshot.snapshot.network.spaces import network_of
 from cw_snapshot.snapshot.preflight.volume_findings import UNUSED
 from cw_snapshot.snapshot.privileges import uids_of
 from cw_snapshot.snapshot.restore import NodeRestore
+from cw_snapshot.snapshot.tcp import resets
 from cw_snapshot.snapshot.users_restore import restorer_for
 from cw_snapshot.storage.head_start import HeadStart
 from cw_snapshot.storage.reader import TreeReader
@@ -205,8 +206,12 @@ class RestoreWork(Work):
         return {}
 
     def _skeleton(self) -> Facts:
-        node, _ = self._restoring
+        node, reader = self._restoring
         node.skeleton()
+        alone = self._place.confer is None
+        node.reset(
+            resets.outside([reader.metadata["sockets"]])[0] if alone else self._record.get("outside", ())
+        )
         if "lease" in self._heard:
             assert node.launched is not None
             self._guarding = Guarding(

@@ -37,6 +37,7 @@ from cw_snapshot.snapshot.preflight import container_findings, restorability
 from cw_snapshot.snapshot.preflight.rules import PreflightRefusedError
 from cw_snapshot.snapshot.preflight.shadow_budget import GROWN, ShadowBudget
 from cw_snapshot.snapshot.take import NodeTake
+from cw_snapshot.snapshot.tcp.unheld import Unheld
 from cw_snapshot.storage.writer import TreeWriter
 
 
@@ -62,6 +63,8 @@ class TakeWork(Work):
         """Seconds."""
         self._criu_died = False
         self.pause_limit = place.settings.pause_limit.total_seconds()
+        self._unheld: list[Unheld] = []
+        """Ends of connections that other trees' dumps have left out."""
         self.report = TreeReport(order.job)
 
     def do(self, phase: Phase) -> Facts:
@@ -105,6 +108,7 @@ class TakeWork(Work):
             log_level=self._settings.criu_log_level,
             guard_log=self._place.guard_log,
             fault=order.fault,
+            alone=self._place.confer is None,
         )
         findings = self._judge(node.preflight(facts))
         if self._settings.trusts(node.container):
@@ -193,10 +197,14 @@ class TakeWork(Work):
 
     def _skeleton(self) -> Facts:
         self._taking.skeleton()
-        return {}
+        return self._taking.drain.facts
+
+    def hear(self, facts: Facts) -> None:
+        self._unheld = [Unheld(*one) for one in facts.get("unheld", ())]
 
     def _shadow(self) -> Facts:
         node, budget = self._taking, self._budget
+        node.drain.refuse_awaited(self._unheld)
         node.shadow()
         if budget is not None and not self._order.stop and not budget.fits_whole(node.tree):
             self._store_in_pause(budget)

@@ -14,6 +14,8 @@ OPEN = 30 * _SECOND
 """criu probes the kernel when it starts: 50 ms, seconds on a loaded machine."""
 STOP_TRY = 0.2 * _SECOND
 STOP_TRIES = 3
+RETRY = 0.2 * _SECOND
+"""How long the job runs before a second attempt; twice that before the third, and so on."""
 GIVE_UP = 30 * _SECOND
 """For criu to give up cleanly. Longer than any phase: killing criu may harm the job."""
 GO = 10 * _SECOND

@@ -46,8 +46,7 @@ class TreeGoneError(CwError):
 class StopTimeoutError(CwError):
     """The job's tasks did not stop within {limit_ms:.0f} ms on any try; the job was resumed at once.
 
-    Fix: remove the cause that is named for each thread, and try again; `ps -L -o tid,stat,wchan PID` shows
-    where it waits.
+    Fix: remove the cause that is named for each thread; `ps -L -o tid,stat,wchan PID` shows where it waits.
     """
 
     exit_code = ExitCode.ABORTED

@@ -34,7 +34,7 @@ _U32 = struct.Struct("<I")
 class TooManyProcessesError(CwError):
     """The job has grown to {found} processes, more than the {room} that were prepared for; it keeps running.
 
-    Fix: take again.
+    Fix: the job keeps growing; take it once it has started its processes.
     """
 
     exit_code = ExitCode.ABORTED

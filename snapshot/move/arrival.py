@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from datetime import timedelta
@@ -238,6 +238,11 @@ class Arrival:
             restore.fill(dict(zip(runs.document, map(unpack_runs, runs.parts), strict=True)))
             self._parked = restore.park()
         self.stats.update(adopted_bytes=staging.adopted_bytes, poured_bytes=staging.poured_bytes)
+
+    def reset(self, connections: Iterable[Sequence[int]]) -> None:
+        """As :meth:`NodeRestore.reset`."""
+        assert self._restore is not None, "ahead() comes first"
+        self._restore.reset(connections)
 
     def park(self) -> Parked:
         """:raises TreeDisturbedError: somebody has resumed or killed a process."""

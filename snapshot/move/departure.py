@@ -49,6 +49,16 @@ class CopyLostError(CwError):
     exit_code = ExitCode.ABORTED
 
 
+class MappingMissedError(CwError):
+    """A mapping of the job changed just before the pause, in a way that a copy can't follow. The job keeps
+    running where it was.
+
+    Fix: use `take --stop` and `restore --nodes`.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
 class SendingTooSlowError(CwError):
     """What the job had changed did not reach the destination within {seconds:.1f} s of pause; the job keeps
     running where it was.
@@ -86,12 +96,13 @@ class Departure:
         # criu must not let go by itself while we may still read pages.
         held = replace(limits, hold=(limits.pause or limits.hold) + 2 * limits.give_up)
         self._last = LastDump(
-            tree, criu=criu, name=name, limits=held, guard_log=guard_log, log_level=log_level
+            tree, criu=criu, name=name, limits=held, guard_log=guard_log, log_level=log_level, alone=False
         )
         self._baseline = Baseline({})
         self._over = False
         self._counting = threading.Lock()
         self.times = self._last.times
+        self.connections = self._last.drain
         self.stats: dict[str, Any] = {"ahead_bytes": 0, "changed_bytes": 0, "ahead_pause_seconds": 0.0}
 
     @property
@@ -261,9 +272,7 @@ class Departure:
         try:
             yield
         except MappingChangedError as error:
-            raise CopyLostError(
-                why="a mapping changed just before the pause", evidence=error.evidence
-            ) from error
+            raise MappingMissedError(evidence=error.evidence) from error
         except (ShadowDiedError, MemoryUnreadableError) as error:
             if cause := self._first.lost_to(error):
                 raise CopyLostError(why="memory ran short", evidence=cause.evidence) from error

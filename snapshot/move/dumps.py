@@ -51,6 +51,7 @@ class FirstDump(_Dump):
 
     records: Sequence[FileRecord] = ()
     """The tree's files, after :meth:`cargo`."""
+    _drain_for = ""
 
     def _read_while_stopped(self) -> None:
         self._read_files({path for seen in self._foresight.values() for path in seen.files_written})
@@ -85,6 +86,7 @@ class FirstDump(_Dump):
 class LastDump(_Dump):
     """A take without shadows. criu holds the tasks until :meth:`park`, so their pages cannot change."""
 
+    _drain_for = "move"
     _table = ""
     _on_frozen: Callable[[], None]
 
@@ -99,6 +101,7 @@ class LastDump(_Dump):
         self._table = lock.move_table(self._name)
         self._guard.lock_table(self._table)
         lock.hold(self._table, self._images)  # criu removes its own lock once it is answered
+        self.drain.hand_over()
         self._journal.make_shadows_of([self.tree.root.ns_pid], self._threads, refuse=errno.ECANCELED)
         if not self._running_session.accept(self.time_left):
             raise ShadowMakerFailedError(evidence=["criu did not hold the tasks"])

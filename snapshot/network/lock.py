@@ -20,7 +20,7 @@ from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.kernel import conntrack, nft
+from cw_snapshot.snapshot.kernel import conntrack, nft, tcp_diag
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.network import moved, routes
 from cw_snapshot.snapshot.network.addresses import Address, from_words, plain
@@ -28,7 +28,7 @@ from cw_snapshot.snapshot.network.addresses import Address, from_words, plain
 _TCP, _UDP = 6, 17
 _CLOSE, _LISTEN = 7, 10
 """include/net/tcp_states.h."""
-_CRIU_MARK = "0xc114"
+CRIU_MARK = 0xC114
 """Packets that criu makes itself, when it rebuilds a connection that was half closed (soccr/soccr.h)."""
 _NAME_LENGTH = 21
 """criu truncates the table's name to 31 characters, including "inet CRIU-" (criu/netfilter.c)."""
@@ -79,7 +79,7 @@ def rules(name: str, locked: Iterable[Connection]) -> str:
     for hook in ("input", "output"):
         lines += [
             f"add chain inet {name} {hook} {{ type filter hook {hook} priority 0 ; policy accept ; }}",
-            f"add rule inet {name} {hook} meta mark {_CRIU_MARK} accept",
+            f"add rule inet {name} {hook} meta mark {CRIU_MARK:#x} accept",
         ]
     for version, word in ((4, "ip"), (6, "ip6")):
         ends = [
@@ -101,25 +101,34 @@ def rules(name: str, locked: Iterable[Connection]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def lock(folder: Path) -> None:
+def lock(folder: Path, table: str = "") -> None:
     """Lock a skeleton's connections in our network namespace, and clear any orphaned socket or tracked
     redirection between the same endpoints.
 
+    :param table: in a move, as for :func:`hold`.
     :raises NetworkLockFailedError: they are not locked.
     """
+    if table:
+        hold(table, folder)
+        _clear_remains(connections(folder))
+        return
     routes.sweep()
     locked = list(connections(folder))
     if not locked:
         return
-    _apply(rules(table := table_name(images.run_id(folder)), locked))
-    # A killed job's sockets keep their endpoints for minutes if their peer was cut off. Without
-    # CONFIG_INET_DIAG_DESTROY they stay, and criu reports it.
-    subprocess.run([program("cw-guard"), "--orphans", table], stdin=subprocess.DEVNULL, check=False)
+    apply(rules(table_name(images.run_id(folder)), locked))
+    _clear_remains(locked)
     # Only after locking, so that no packet gets them tracked again.
     try:
         conntrack.forget((c.local, c.local_port, c.remote, c.remote_port) for c in locked)
     except conntrack.ConntrackError as error:
         raise NetworkLockFailedError(why=error) from error
+
+
+def _clear_remains(locked: Iterable[Connection]) -> None:
+    """Destroy closed sockets that still have the ends of these locked connections: those of a killed job, or
+    of one that went on after its take or has been on this node before. If one stays, criu reports it."""
+    tcp_diag.destroy_closed((c.local, c.local_port, c.remote, c.remote_port) for c in locked)
 
 
 def unlock(folder: Path) -> None:
@@ -128,7 +137,7 @@ def unlock(folder: Path) -> None:
     :raises NetworkLockFailedError: it is still locked.
     """
     if any(True for _ in connections(folder)):
-        _apply(rules(table_name(images.run_id(folder)), []))
+        apply(rules(table_name(images.run_id(folder)), []))
 
 
 def warm() -> None:
@@ -138,7 +147,12 @@ def warm() -> None:
 
 def move_table(name: str) -> str:
     """The name of the table that silences one tree in a move; `name` is unique on the node."""
-    return f"cw-move-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
+    return own_table("move", name)
+
+
+def own_table(kind: str, name: str) -> str:
+    """The name of an operation's table; `name` is unique on the node."""
+    return f"cw-{kind}-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
 
 
 def hold(table: str, folder: Path) -> None:
@@ -154,7 +168,7 @@ def hold(table: str, folder: Path) -> None:
         locked += connections(dumped)
     ports = "".join(f"{match} drop\n" for match in sorted(set(_open_ports(folder))))
     chain = f"chain ports {{ type filter hook input priority 0\n{ports}}}"
-    _apply(f"{rules(table, locked)}table inet {table} {{\n{chain}\n}}\n")
+    apply(f"{rules(table, locked)}table inet {table} {{\n{chain}\n}}\n")
 
 
 def _open_ports(folder: Path) -> Iterator[str]:
@@ -163,15 +177,18 @@ def _open_ports(folder: Path) -> Iterator[str]:
         isk = entry.isk
         if not isk.src_port or (bound := from_words(isk.src_addr)) is None:
             continue
-        local = plain(bound)
-        if not local.is_unspecified:
-            where = f"{'ip' if local.version == 4 else 'ip6'} daddr {local}"
-        else:
-            where = f"meta nfproto ipv{local.version}" if local.version == 4 or isk.v6only else ""
+        where = addressed_to(plain(bound), v6only=isk.v6only)
         if isk.proto == _UDP:
             yield f"{where} udp dport {isk.src_port}"
         elif isk.proto == _TCP and isk.state == _LISTEN:
             yield f"{where} tcp dport {isk.src_port} tcp flags & (syn | ack) == syn"
+
+
+def addressed_to(local: Address, *, v6only: bool = False) -> str:
+    """The nft expression for packets that reach a socket which is bound to this address."""
+    if not local.is_unspecified:
+        return f"{'ip' if local.version == 4 else 'ip6'} daddr {local}"
+    return f"meta nfproto ipv{local.version}" if local.version == 4 or v6only else ""
 
 
 def release(table: str) -> None:
@@ -179,7 +196,7 @@ def release(table: str) -> None:
 
     :raises NetworkLockFailedError: it is still locked.
     """
-    _apply(rules(table, []))
+    apply(rules(table, []))
 
 
 def close_silently(table: str, pids: Iterable[int]) -> None:
@@ -195,7 +212,8 @@ def close_silently(table: str, pids: Iterable[int]) -> None:
         raise NetworkLockFailedError(why=done.stderr.strip() or f"cw-guard: exit status {done.returncode}")
 
 
-def _apply(commands: str) -> None:
+def apply(commands: str) -> None:
+    """:raises NetworkLockFailedError: nothing changed."""
     try:
         nft.apply(commands)
     except nft.NftError as error:

@@ -26,7 +26,7 @@ class UntraceableConnectionError(CwError):
     """The connection from {flow.local}:{flow.local_port} to {flow.remote}:{flow.remote_port} can't be
     followed through this node's NAT: {why}.
 
-    Fix: try again once the job has closed it; `conntrack -L` shows how it is translated.
+    Fix: exempt it from the NAT rule that `conntrack -L` shows, or wait until the job has closed it.
     """
 
     exit_code = ExitCode.ABORTED

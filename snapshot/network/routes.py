@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.kernel import conntrack, nft, procfs
+from cw_snapshot.snapshot.kernel import conntrack, nft, procfs, tcp_diag
 from cw_snapshot.snapshot.network import moved, old_addresses, route_records, route_rules, socket_peers
 from cw_snapshot.snapshot.network.route_holder import Holder
 from cw_snapshot.snapshot.network.route_records import Flow, Record, Redirect
@@ -76,6 +76,10 @@ class Routes:
             _store(folder, switched(before, routes))
             if routes["former"] is not None:
                 old_addresses.install(old_addresses.table_name(self.job), routes["former"])
+            # NAT is decided at a connection's first SYN, which the source has dropped.
+            if ports := {port for _, _, port, _ in (*before.redirects, *routes["redirects"])}:
+                dialling = tcp_diag.sockets(tcp_diag.State.SYN_SENT)
+                conntrack.forget(one[:4] for one in dialling if one.remote_port in ports)
 
     def cancel(self) -> None:
         """Undo :meth:`prepare` and :meth:`fence`."""

@@ -56,6 +56,6 @@ def test_the_name_is_that_of_crius_own_table() -> None:
 
 def test_without_connections_no_program_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(images, "load", lambda *_: [])
-    monkeypatch.setattr(network_lock, "_apply", pytest.fail)
+    monkeypatch.setattr(network_lock, "apply", pytest.fail)
     network_lock.lock(Path())
     network_lock.unlock(Path())

@@ -1,0 +1,128 @@
+"""The TCP sockets of our network namespace, including those that no descriptor holds (sock_diag(7)).
+
+Unlike /proc/net/tcp, the kernel filters by state: a busy server has tens of thousands in TIME_WAIT.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import struct
+from collections.abc import Iterable, Iterator
+from enum import IntEnum
+from ipaddress import IPv4Address, IPv6Address
+from typing import NamedTuple
+
+Address = IPv4Address | IPv6Address
+
+# linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h
+_NETLINK_SOCK_DIAG = 4
+_ERROR, _DONE, _BOTH_FAMILIES, _BY_FAMILY, _DESTROY = 2, 3, 18, 20, 21
+_REQUEST, _REQUEST_WITH_ACK, _REQUEST_ALL = 1, 5, 0x301
+_HEADER = struct.Struct("=IHHII")
+_ENDS = struct.Struct("!HH16s16s4x")
+_ANY_COOKIE = b"\xff" * 8
+_ID = slice(4, 52)
+_QUEUES_AND_INODE = struct.Struct("=56xII4xI")
+
+
+class State(IntEnum):
+    """include/net/tcp_states.h."""
+
+    ESTABLISHED = 1
+    SYN_SENT = 2
+    SYN_RECV = 3
+    FIN_WAIT1 = 4
+    FIN_WAIT2 = 5
+    TIME_WAIT = 6
+    CLOSE = 7
+    CLOSE_WAIT = 8
+    LAST_ACK = 9
+    LISTEN = 10
+    CLOSING = 11
+
+
+RECEIVING = (State.ESTABLISHED, State.FIN_WAIT1, State.FIN_WAIT2)
+"""Connected, and the other end's FIN has not arrived."""
+DELIVERING = (State.FIN_WAIT1, State.CLOSING, State.LAST_ACK)
+"""Closed or shut down, and the other end has not acknowledged all of it."""
+
+
+class Socket(NamedTuple):
+    """IPv4 addresses of dual-stack sockets are plain."""
+
+    local: Address
+    local_port: int
+    remote: Address
+    remote_port: int
+    state: int
+    unread: int
+    """Bytes, and one for a FIN. For a listener: connections in its accept queue."""
+    unacknowledged: int
+    """Bytes, and one for a FIN."""
+    inode: int
+    """0 if it has not been accepted yet, or has been closed."""
+
+
+def sockets(*states: State, port: int = 0) -> list[Socket]:
+    """Those in these states.
+
+    :param port: only those with this local port.
+    :raises OSError: the kernel lacks CONFIG_INET_TCP_DIAG, which criu needs too.
+    """
+    # The older request walks the kernel's table once for both families.
+    wanted = _ENDS.pack(port, 0, b"", b"") + _ANY_COOKIE + struct.pack("=II", sum(1 << s for s in states), 0)
+    with _netlink() as link:
+        return list(map(_parsed, _ask(link, _BOTH_FAMILIES, _REQUEST_ALL, bytes(4) + wanted)))
+
+
+def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> None:
+    """Destroy what remains of closed connections with these local and remote ends. It stays on a kernel
+    without CONFIG_INET_DIAG_DESTROY, and before Linux 6.0 in TIME_WAIT."""
+    closed = (*DELIVERING, State.FIN_WAIT2, State.TIME_WAIT)
+    with _netlink() as link:
+        for local, local_port, remote, remote_port in connections:
+            family = socket.AF_INET if local.version == 4 else socket.AF_INET6
+            head = struct.pack("=BB2xI", family, socket.IPPROTO_TCP, 0)
+            ends = _ENDS.pack(local_port, remote_port, local.packed, remote.packed)
+            try:
+                found = next(_ask(link, _BY_FAMILY, _REQUEST, head + ends + _ANY_COOKIE))
+                if (sock := _parsed(found)).state in closed and not sock.inode:
+                    # The cookie makes sure that it is still that socket.
+                    list(_ask(link, _DESTROY, _REQUEST_WITH_ACK, head + ends + found[_ID][-8:]))
+            except OSError as error:
+                if error.errno not in (errno.ENOENT, errno.ESTALE, errno.EOPNOTSUPP):
+                    raise
+
+
+def _netlink() -> socket.socket:
+    return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
+
+
+def _ask(link: socket.socket, kind: int, flags: int, body: bytes) -> Iterator[bytes]:
+    link.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, 0, 0) + body)
+    while True:
+        data, at = link.recv(1 << 16), 0
+        while at < len(data):
+            length, kind, *_ = _HEADER.unpack_from(data, at)
+            answer = data[at + _HEADER.size : at + length]
+            if kind in (_ERROR, _DONE):
+                if code := -struct.unpack_from("=i", answer)[0]:
+                    raise OSError(code, f"sock_diag: {os.strerror(code)}")
+                return
+            yield answer
+            at += length + -length % 4
+
+
+def _parsed(answer: bytes) -> Socket:
+    local_port, remote_port, *raw = _ENDS.unpack_from(answer, _ID.start)
+    local, remote = (_address(answer[0], one) for one in raw)
+    return Socket(local, local_port, remote, remote_port, answer[1], *_QUEUES_AND_INODE.unpack_from(answer))
+
+
+def _address(family: int, raw: bytes) -> Address:
+    if family == socket.AF_INET:
+        return IPv4Address(raw[:4])
+    address = IPv6Address(raw)
+    return address.ipv4_mapped or address

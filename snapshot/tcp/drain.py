@@ -1,0 +1,169 @@
+"""Emptying a tree's accept queues before its pause, and proving after the dump that they were empty."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from cw_snapshot.snapshot.kernel import tcp_diag
+from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
+from cw_snapshot.snapshot.kernel.tcp_diag import Socket, State
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.network import lock, moved
+from cw_snapshot.snapshot.network.addresses import from_words, plain
+from cw_snapshot.snapshot.network.route_records import Flow
+from cw_snapshot.snapshot.network.spaces import network_at
+from cw_snapshot.snapshot.tcp import unheld
+from cw_snapshot.snapshot.tcp.unheld import Ports, Unheld
+
+_LOOK = timedelta(milliseconds=5)
+_PATIENCE = timedelta(milliseconds=1500)
+"""For a queue that does not get shorter. A handshake that met a full queue is repeated after one second."""
+
+
+class Drain:
+    """Holds back new connections to one tree's listeners: a table drops their SYN, which clients repeat.
+
+    :param kind: `take` or `move`. Empty for a dump that is never restored: then nothing is done.
+    :param name: the operation's, unique on the node.
+    :param limit: half of how long the table works. It expires, since we may be suspended before the guard has
+        a deadline.
+    :param alone: the tree is the whole job, so connections from other machines don't matter.
+    """
+
+    def __init__(self, kind: str, name: str, limit: timedelta, *, alone: bool) -> None:
+        self._table, self._limit, self._alone = kind and lock.own_table(kind, name), limit, alone
+        self._space: BinaryIO | None = None
+        self._announce: Callable[[str], None] = lambda _: None
+        self._listeners: set[int] = set()
+        """The inodes of those that the table covers."""
+        self._since = 0.0
+        self._receivers: set[Ports] = set()
+        self.facts: dict[str, Any] = {}
+        """After :meth:`check`, as JSON: `unheld` ends, and the `addresses` of the tree's connections."""
+
+    def begin(self, tree: Tree, announce: Callable[[str], None]) -> None:
+        """While the job runs: make the table, and give the job time to accept what waits. Idempotent.
+
+        :param announce: gets the table's name before it exists.
+        """
+        if self._space is not None or not self._table:
+            return
+        try:
+            self._space, self._announce = (PROC / f"{tree.root.pid}/ns/net").open("rb"), announce
+        except (FileNotFoundError, ProcessLookupError) as error:
+            raise ProcessGoneError(pid=tree.root.pid) from error
+        with self._network():
+            if ports := {one.local_port for one in self._hold_back(set(_socket_inodes(tree)))}:
+                self._wait(ports)
+
+    def _network(self) -> AbstractContextManager[None]:
+        assert self._space is not None, "begin() comes first"
+        return network_at(PROC / f"self/fd/{self._space.fileno()}")
+
+    def _hold_back(self, inodes: set[int]) -> list[Socket]:
+        ours = [one for one in tcp_diag.sockets(State.LISTEN) if one.inode in inodes] if inodes else []
+        if ours:
+            self._announce(self._table)
+            self._listeners, self._since = {one.inode for one in ours}, time.monotonic()
+            lock.apply(rules(self._table, ours, 2 * self._limit, alone=self._alone))
+        return ours
+
+    def _wait(self, ports: set[int]) -> None:
+        fewest, patience, end = None, 0.0, time.monotonic() + self._limit.total_seconds() / 3
+        while left := sum(
+            one.local_port in ports and not one.empty and (one.within_node or not self._alone)
+            for one in unheld.find(self._listeners)
+        ):
+            if fewest is None or left < fewest:
+                fewest, patience = left, time.monotonic() + _PATIENCE.total_seconds()
+            if time.monotonic() > min(patience, end):
+                return  # it matters only if the other end is the job's, which the dump will show
+            time.sleep(_LOOK.total_seconds())
+
+    def check(self, folder: Path, root_pid: int) -> None:
+        """After the dump, while criu locks the connections: find the ends that it has left out.
+
+        :raises ConnectionInTransitError: the tree has the other end of one.
+        """
+        if not self._table:
+            return
+        sockets = unheld.imaged(folder)
+        if self._alone and not sockets:
+            return
+        listeners = {isk.ino for isk in sockets if isk.state == State.LISTEN}
+        with self._network():
+            expires = time.monotonic() - self._since > self._limit.total_seconds()
+            if not self._alone and (expires or not listeners <= self._listeners):
+                self._hold_back(listeners)  # until the other trees are locked too, they may connect
+            found = unheld.find(listeners)
+            self._receivers = unheld.receiving(sockets)
+            self.refuse_awaited(found)
+            if found:
+                wire = moved.Wire(root_pid)
+                found = [one._replace(remote=_real_remote(wire, one)) for one in found]
+        words = {tuple(isk.src_addr) for isk in sockets if isk.dst_port}
+        self.facts = {"unheld": found, "addresses": [str(plain(a)) for a in map(from_words, words) if a]}
+
+    def refuse_awaited(self, ends: Iterable[Unheld]) -> None:
+        """After :meth:`check`.
+
+        :raises ConnectionInTransitError: the tree has the other end of one of these.
+        """
+        unheld.refuse(unheld.awaited(ends, self._receivers))
+
+    def hand_over(self) -> None:
+        """The table has been replaced by another of that name, which is not ours to delete."""
+        self._listeners = set()
+
+    def end(self) -> None:
+        """Let new connections in again. Idempotent."""
+        if self._space is not None:
+            with self._space:
+                try:
+                    if self._listeners:
+                        with self._network():
+                            lock.release(self._table)
+                finally:
+                    self._space, self._listeners = None, set()
+
+
+def rules(table: str, listeners: Iterable[Socket], lifetime: timedelta, *, alone: bool) -> str:
+    """The nft commands that recreate the table; pure."""
+    places = {(one.local, one.local_port) for one in listeners}
+    ports = ", ".join(sorted({str(port) for _, port in places}))
+    timeout = f"timeout {lifetime.total_seconds():.0f}s"
+    lines = [
+        f"table inet {table} {{",
+        f"set ports {{ type inet_service ; {timeout} ; elements = {{ {ports} }} ; }}",
+        "chain ports { type filter hook input priority 0",
+        *(['iif != "lo" accept'] if alone else []),
+        "tcp dport @ports tcp flags & (syn | ack) == syn goto listeners",
+        "}",
+        "chain listeners {",
+        *sorted(f"{lock.addressed_to(address)} tcp dport {port} drop" for address, port in places),
+        "}",
+        "}\n",
+    ]
+    return lock.rules(table, []) + "\n".join(lines)
+
+
+def _socket_inodes(tree: Tree) -> Iterator[int]:
+    for member in tree.living:
+        folder = f"{PROC}/{member.pid}/fd"
+        with suppress(FileNotFoundError, ProcessLookupError):  # jobs have short-lived children
+            for fd in os.listdir(folder):
+                with suppress(FileNotFoundError):
+                    if (target := os.readlink(f"{folder}/{fd}")).startswith("socket:["):
+                        yield int(target[8:-1])
+
+
+def _real_remote(wire: moved.Wire, one: Unheld) -> str:
+    with suppress(moved.UntraceableConnectionError):  # it may be anybody's
+        return wire.remote(Flow("tcp", one.local, one.local_port, one.remote, one.remote_port))
+    return one.remote

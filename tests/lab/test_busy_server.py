@@ -1,0 +1,108 @@
+"""A server whose clients are on another node of the job, and connections that a move can't keep."""
+
+from __future__ import annotations
+
+import sys
+import time
+from itertools import cycle, islice, pairwise
+
+import pytest
+
+from cw_snapshot.lab import namespaces
+from tests.calls import PROGRAM, RATE, Calls
+from tests.engine import eventually
+
+pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(900)]
+
+
+def run(engine, lab, *command):
+    engine.environment["CW_SNAPSHOT_CLUSTER"] = str(lab.cluster_file)
+    engine.ok("run", "--job-id", "job", "--nodes", "n1,n2", "--nproc-per-node", "1", "--", *command)
+
+
+def migrate(engine, source, destination, *options):
+    words = ("--from", source, "--to", destination, "--max-pause", "60s", "--json", *options)
+    return engine.run("migrate", "job", *words)
+
+
+@pytest.mark.parametrize("moves", [2, pytest.param(20, marks=pytest.mark.slow)])
+def test_no_client_sees_an_error(engine, make_lab, moves):
+    calls = Calls(engine.folder)
+    run(engine, make_lab(nodes=4, nics=1), *PROGRAM, "both", engine.folder, "n1", RATE)
+    tour = list(islice(cycle(("n1", "n3", "n1", "n4", "n3", "n4")), moves + 1))
+    begun, reports = time.monotonic(), []
+    for source, destination in pairwise(tour):
+        calls.go_on()
+        done = migrate(engine, source, destination)
+        assert done.code == 0, done.out
+        reports.append(done.json)
+    calls.go_on()
+    snapshot = engine.ok("take", "job", "--stop", "--json").json["snapshot"]
+    engine.ok("restore", snapshot, "--nodes", f"{tour[-1]},n2", "--files", "keep")
+    calls.go_on()
+    print(f"{calls.finish()} answers in {time.monotonic() - begun:.0f} s")
+    print("pauses", sorted(r["pause_seconds"] for r in reports), "retries", [r["retries"] for r in reports])
+
+
+@pytest.mark.slow
+def test_the_clients_move(engine, make_lab):
+    calls = Calls(engine.folder)
+    run(engine, make_lab(nodes=4, nics=1), *PROGRAM, "both", engine.folder, "n1", RATE)
+    for source, destination in (("n2", "n3"), ("n3", "n2"), ("n1,n2", "n3,n4"), ("n3,n4", "n2,n1")):
+        calls.go_on()
+        done = migrate(engine, source, destination)
+        assert done.code == 0, done.out
+    calls.go_on()
+    calls.finish()
+
+
+QUEUED = """
+import os, socket, time
+def until(name):
+    while not os.path.exists(name): time.sleep(0.01)
+if os.environ['RANK'] == '0':
+    server = socket.create_server(('', 4000)); open('listens', 'w').close(); until('go')
+    open(server.accept()[0].recv(9), 'w').close()
+else:
+    until('listens'); client = socket.create_connection(('n1', 4000)); client.sendall(b'hello')
+    open('sent', 'w').close()
+time.sleep(600)
+"""
+
+
+@pytest.mark.slow
+def test_a_connection_that_another_node_has_queued_is_never_dropped(engine, make_lab):
+    run(engine, make_lab(nodes=3, nics=1), sys.executable, "-c", QUEUED)
+    eventually("it is sent", (engine.folder / "sent").exists)
+    for done in (engine.run("take", "job", "--stop", "--json"), migrate(engine, "n1", "n3", "--force")):
+        assert done.code == 4
+        assert "waits to be accepted" in done.out and "attempt 4" in done.out
+    assert migrate(engine, "n2", "n3").code == 0, "the queue stays where it is"
+    (engine.folder / "go").touch()
+    eventually("it arrives", (engine.folder / "hello").exists)
+
+
+SERVICE = """
+import socket, time
+server = socket.create_server(('', 4000)); open('listens', 'w').close(); time.sleep(600)
+"""
+WAITING = """
+import os, socket, time
+while os.environ['RANK'] == '0':
+    with socket.create_connection(('n4', 4000)) as client:
+        open('asked', 'w').close()
+        try: client.recv(9)
+        except ConnectionResetError: open('reset', 'w').close()
+time.sleep(600)
+"""
+
+
+def test_a_forced_move_resets_a_connection_to_the_outside(engine, make_lab):
+    lab = make_lab(nodes=4, nics=1)
+    inside = namespaces.entering(lab.node("n4").namespace)
+    engine.other_process([*inside, sys.executable, "-c", SERVICE], cwd=engine.folder)
+    eventually("it listens", (engine.folder / "listens").exists)
+    run(engine, lab, sys.executable, "-c", WAITING)
+    eventually("it has asked", (engine.folder / "asked").exists)
+    assert migrate(engine, "n1", "n3", "--force").code == 0
+    eventually("it is reset", (engine.folder / "reset").exists, 20)
