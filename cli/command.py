@@ -220,6 +220,9 @@ def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[...
             metavar="DURATION",
             help="Abort rather than pause the job for longer (5s, and 1s for every 1,000 sockets).",
         ),
+        "carry_size": click.option(
+            "--carry-size", metavar="SIZE", help="Carry large written files up to this total (32M)."
+        ),
         "threads": click.option("--threads", type=int, help="Threads that read, compress and store."),
         "trust": click.option(
             "--trust",

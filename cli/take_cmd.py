@@ -58,7 +58,7 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
     ExitCode.HARMED,
     meanings={ExitCode.REFUSED: "refused before anything was stopped (also with --plan)"},
 )
-@settings_options("repository", "max_pause", "threads", "limit_memory", "compression")
+@settings_options("repository", "max_pause", "carry_size", "threads", "limit_memory", "compression")
 @click.option(
     "--pid",
     type=click.IntRange(min=1),

@@ -44,7 +44,7 @@ def _part_texts(facts: JobFacts, parts: PauseParts) -> Iterator[tuple[float, str
     yield parts.huge_pages, f"{facts.huge_pages} huge pages"
     yield parts.pinned, f"{size_text(facts.pinned_bytes)} pinned memory, copied"
     yield parts.shared, f"{size_text(facts.shared_bytes)} shared memory, copied"
-    yield parts.carried, f"{size_text(facts.carried_bytes)} of files in memory, copied"
+    yield parts.carried, f"{size_text(facts.carried_bytes)} of files, copied"
     yield parts.pages, f"{size_text(facts.read_in_pause_bytes)} of pages, stored to stay within a limit"
     yield parts.gpus, f"{size_text(facts.gpu_bytes)} of GPU memory, to the host and back"
     yield parts.nccl, "to take NCCL down and bring it up, as in earlier takes"

@@ -13,7 +13,7 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 ALLOWED = {
     "run": "--job-id --label --nproc-per-node --pass-env --gpu --allow-io-uring --wait",
-    "take": "--stop --name --plan --gpu --max-pause --compression",
+    "take": "--stop --name --plan --gpu --max-pause --carry-size --compression",
     "restore": "--files --plan",
     "stop": "--grace",
     "rm": "",

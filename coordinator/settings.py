@@ -178,6 +178,8 @@ class Settings:
     max_pause: timedelta | None = None
     """A take aborts if its predicted or actual pause is longer; the job continues. None for a limit that
     grows with the job's sockets, which the lead sets for each operation."""
+    carry_size: int = 32 << 20
+    """Bytes of a tree's written files above 1 MiB that a take copies in the pause."""
     nccl_timeout: timedelta = timedelta(seconds=60)
     """For one try of a cut, for destroying NCCL's communicators, and for recreating them."""
     threads: int = field(default_factory=lambda: os.cpu_count() or 1)
@@ -277,6 +279,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "key_file": _optional_path,
     "cluster": _absolute,
     "max_pause": parse_duration,
+    "carry_size": parse_size,
     "nccl_timeout": parse_duration,
     "threads": partial(_parse_number, _MOST_THREADS),
     "limit_memory": parse_size,

@@ -18,7 +18,6 @@ from cw_snapshot.snapshot.kernel.roots import Root
 from cw_snapshot.snapshot.kernel.tree import Member
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
 
-_WHILE_STOPPED: tuple[Callable[[Path, Root], list[Finding]], ...] = (linked_files.mend,)
 _AT_LEISURE: tuple[Callable[[Path], list[Finding]], ...] = (timer_images.mend, lost_state.of_dump)
 _OF_OLDER_SNAPSHOTS: tuple[Callable[[Path], object], ...] = (timer_images.mend,)
 
@@ -37,7 +36,7 @@ def while_stopped(folder: Path, root: Root, members: Sequence[Member]) -> list[F
     :returns: what the user should know about.
     """
     posix_locks.add_inherited(folder, members)
-    return [finding for mend in _WHILE_STOPPED for finding in mend(folder, root)]
+    return linked_files.mend(folder, root, members)
 
 
 def at_leisure(folder: Path) -> list[Finding]:

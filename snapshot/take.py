@@ -66,6 +66,7 @@ class NodeTake:
     :param guard_log: file in which the guard logs its actions, if any.
     :param fault: test switch for the shadow maker.
     :param alone: the tree is the whole job.
+    :param carry_size: see :class:`TakenFiles`.
     """
 
     _drain_for = "take"
@@ -81,6 +82,7 @@ class NodeTake:
         log_level: int = LOG_LEVEL,
         fault: Fault | None = None,
         alone: bool = True,
+        carry_size: int | None = None,
     ) -> None:
         self.tree = tree
         self._criu = criu
@@ -101,7 +103,7 @@ class NodeTake:
         self._journal: Journal | None = None
         self._pages: ShadowPages | None = None
         self._memory: dict[int, TaskMemory] = {}
-        self._files = TakenFiles(self._root_dir, goes_on=limits.pause is not None)
+        self._files = TakenFiles(self._root_dir, goes_on=limits.pause is not None, carry_size=carry_size)
         self._processes: list[dict[str, Any]] = []
         self._threads: list[tuple[int, int]] = []
         self._root_facts: describe.RootFacts | None = None
@@ -121,6 +123,8 @@ class NodeTake:
         """Processes whose pages were read during the stop, and why."""
         self.gpu_bytes = 0
         """Bytes in use on the machine's GPUs, if :meth:`preflight` has found that the job uses any."""
+        self.large_file_bytes = 0
+        """What :meth:`preflight` expects the pause to copy of files on a disk."""
         self.notes: list[Finding] = []
         """Findings for the user about the job or its snapshot."""
 
@@ -148,6 +152,8 @@ class NodeTake:
             self.tree, facts, self._criu, job, goes_on=goes_on, container=self.container
         )
         self._foreseen = {finding.code for finding in found}
+        with suppress(procfs.ProcessGoneError, OSError):  # the findings say why
+            self.large_file_bytes = self._files.foresee(facts, describe.root_facts(self.tree.root))
         return found + self._files.preflight()
 
     def claim(self) -> tuple[WorkFolder, Guard]:
@@ -239,8 +245,7 @@ class NodeTake:
             memory.read_while_stopped()
             self._memory[member.ns_pid] = memory
         self.notes += mended_images.while_stopped(self._images, self._root_dir, self.tree.living)
-        mapped = {path for seen in self._foresight.values() for path in seen.files_written}
-        self._files.at_stop(self._images, mapped, lambda: self._left(timedelta.max))
+        self._files.at_stop(self._images, lambda: self._left(timedelta.max))
 
     def shadow(self) -> None:
         """Answer post-dump: criu's exit hook makes the shadows, then criu is done. If a shadow can't be made,
@@ -309,8 +314,7 @@ class NodeTake:
                 seconds=self._stood_still.total_seconds(), allowed=allowed.total_seconds()
             )
         unread = None if self._pages else self._keep()
-        written = {v.file_id for m in self._memory.values() for v in m.mappings if v.writes_to_file}
-        carried = self._files.carry(self._images, written, self._root_facts, self.tree)
+        carried = self._files.carry(self._images, self._root_facts, self.tree)
         pages = unread.streams(self._memory, self._images, self._shrinking) if unread else []
         skeleton.enter_anew(self._images, self._journal.entered_anew())
         self.notes += mended_images.at_leisure(self._images)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot import privileges
+from cw_snapshot.snapshot.criu.images import files_mapped_for_writing
 from cw_snapshot.snapshot.describe import RootFacts
 from cw_snapshot.snapshot.files import evidence as file_evidence
 from cw_snapshot.snapshot.files import libraries, place_evidence
@@ -20,7 +21,9 @@ from cw_snapshot.snapshot.files.changes_take import TakenChanges
 from cw_snapshot.snapshot.files.survey import outputs_of
 from cw_snapshot.snapshot.files.use import locks
 from cw_snapshot.snapshot.files.use.temporary import TemporaryFolders
+from cw_snapshot.snapshot.files.written.ahead import LargeFiles
 from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.preflight import restorability
@@ -31,11 +34,15 @@ class TakenFiles:
 
     :param root: our path to the job's file system root.
     :param goes_on: the job keeps running after the take.
+    :param carry_size: bytes of large written files to copy. None for a move, which needs no proof of them.
     """
 
-    def __init__(self, root: Root, *, goes_on: bool) -> None:
+    def __init__(self, root: Root, *, goes_on: bool, carry_size: int | None = None) -> None:
         self._root = root
         self._goes_on = goes_on
+        self._large = LargeFiles(root, carry_size or 0)
+        self._protects = goes_on and carry_size is not None
+        self._holding = ExitStack()
         self._evidence = file_evidence.StopEvidence([], {})
         self._findings: list[Finding] = []
         self._libraries: dict[str, Any] = {}
@@ -52,41 +59,48 @@ class TakenFiles:
         """Findings about what a container has written."""
         return self._changes.preflight() if self._changes else []
 
+    def foresee(self, processes: Sequence[ProcessFacts], job: RootFacts) -> int:
+        """The bytes of large written files that the pause will probably copy."""
+        return self._large.foresee(processes, outputs_of(job.stdio))
+
     def prepare(self, images: Path, mapped: Collection[str]) -> None:
-        """Before the pause: read ahead what a container has written.
+        """Before the pause: read ahead large files, and what a container has written.
 
         :param mapped: files that are mapped shared and writable.
         """
         if self._changes:
             self._changes.read_ahead({*mapped, *linked_files.written(images)})
+        self._large.read_ahead()
+        if self._protects:
+            self._large.protect(mapped)
 
     def stopped(self) -> None:
         """The job has stopped: catch up with it in the background."""
         if self._changes:
             self._changes.catch_up()
 
-    def at_stop(self, images: Path, mapped: Collection[str], left: Callable[[], timedelta]) -> None:
+    def at_stop(self, images: Path, left: Callable[[], timedelta]) -> None:
         """In the pause; see :func:`.files.evidence.at_stop`."""
-        mapped = {*mapped, *linked_files.written(images)}
-        found = file_records.records(images)
+        found, ids = file_records.records(images), files_mapped_for_writing(images)
+        mapped = {record.path for record in found if record.id in ids}
         if changes := self._changes:
             changes.wait(left)
             self._held = [
                 replace(changes.described(r), mapped=r.path in mapped) for r in found if r.path in changes
             ]
             found = [r for r in found if r.path not in changes]
-        self._evidence = file_evidence.at_stop(found, self._root, mapped, left)
+        self._evidence = file_evidence.at_stop(found, self._root, mapped, left, self._large, self._holding)
 
-    def carry(
-        self, images: Path, written: Collection[int], job: RootFacts, tree: Tree
-    ) -> dict[str, CarriedBytes]:
+    def carry(self, images: Path, job: RootFacts, tree: Tree) -> dict[str, CarriedBytes]:
         """Right after the pause: the bytes to store, by stream name; see
         :func:`.files.evidence.soon_after`."""
-        quiet = job.began if self._goes_on else math.inf
-        self._evidence = file_evidence.soon_after(self._evidence, self._root, written, quiet_before=quiet)
+        outputs = outputs_of(job.stdio)
+        with self._holding:
+            self._evidence = file_evidence.soon_after(
+                self._evidence, self._root, outputs=outputs, began=job.began, goes_on=self._goes_on
+            )
         self._find_places(images, job, [member.pid for member in tree.living])
         self._locked = locks.imaged(images, self._evidence.records)
-        outputs = outputs_of(job.stdio)
         carried = [
             r for r in self._evidence.records if r.carried and not r.our_launcher and r.path not in outputs
         ]
@@ -124,6 +138,7 @@ class TakenFiles:
 
     def close(self) -> None:
         """End any work in the background."""
+        self._holding.close()
         if self._changes:
             self._changes.close()
 

@@ -18,6 +18,7 @@ class Options(TypedDict, total=False):
     key_file: str | PathLike[str]
     cluster: str | PathLike[str]
     max_pause: timedelta | str
+    carry_size: int | str
     threads: int
     limit_memory: int | str
     """Bytes, or a size such as `2G`."""

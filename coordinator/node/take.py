@@ -109,13 +109,16 @@ class TakeWork(Work):
             guard_log=self._place.guard_log,
             fault=order.fault,
             alone=self._place.confer is None,
+            carry_size=self._settings.carry_size,
         )
         findings = self._judge(node.preflight(facts))
         if self._settings.trusts(node.container):
             findings = [one for one in findings if one.code != container_findings.PTRACE_CODE]
         findings = [one for one in findings if order.plan_only or one.severity is not Severity.OK]
         spent = 0.0 if order.plan_only else begun - self._place.begun
-        facts = replace(facts, gpu_bytes=node.gpu_bytes)
+        facts = replace(
+            facts, gpu_bytes=node.gpu_bytes, carried_bytes=facts.carried_bytes + node.large_file_bytes
+        )
         self._budget = ShadowBudget(tree, facts, self._settings.limit_memory or usual_memory())
         findings += self._budget.findings(goes_on=not order.stop)
         facts = replace(facts, read_in_pause_bytes=0 if order.stop else self._budget.read_in_pause_bytes)
@@ -136,7 +139,9 @@ class TakeWork(Work):
         node, predicted = self._inspect(expectation)
         leased = any(one.code == "write-lease" for one in self.report.findings)  # reading would break it
         if not (leased or refusals_that_stand(self.report.findings, force=True)):
-            self.report.findings += restorability.foreseen(node.tree, goes_on=not self._order.stop)
+            self.report.findings += restorability.foreseen(
+                node.tree, goes_on=not self._order.stop, carry_size=self._settings.carry_size
+            )
         if self._order.collapse:
             self.report.collapsing = expectation.planned_collapse(node.tree, predicted)
         return self.report.to_json()

@@ -268,6 +268,7 @@ def settings_for(begin: wire.Begin, settings: Settings) -> Settings:
         repository=begin.repository or settings.repository,
         max_pause=timedelta(seconds=begin.pause_limit_seconds),
         compression=Compression(compression) if compression else settings.compression,
+        carry_size=begin.take.carry_bytes if begin.take.HasField("carry_bytes") else settings.carry_size,
     )
 
 

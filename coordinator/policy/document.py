@@ -18,7 +18,7 @@ from pydantic import (
 )
 
 from cw_snapshot.coordinator.policy.cron import Cron
-from cw_snapshot.coordinator.settings import parse_age, parse_duration
+from cw_snapshot.coordinator.settings import parse_age, parse_duration, parse_size
 
 _SECOND = timedelta(seconds=1)
 _HOUR = timedelta(hours=1)
@@ -278,6 +278,8 @@ class Choices(_Part):
     concurrency: Literal["forbid", "queue"] | None = None
     timeout: Interval | None = None
     max_pause: Annotated[timedelta, BeforeValidator(_pause), _duration_schema("500ms")] | None = None
+    carry_size: Annotated[int, BeforeValidator(parse_size), _duration_schema("256M")] | None = None
+    """How much of the large files that a job writes is copied in the pause."""
     gpu: bool | None = None
     """The jobs may use GPUs, as with `take --gpu`."""
     retention: Retention | None = None

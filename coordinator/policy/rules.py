@@ -75,7 +75,8 @@ class Rules:
     queue: bool
     timeout: timedelta
     max_pause: timedelta | None
-    """None uses the settings."""
+    carry_size: int | None
+    """For both, None uses the settings."""
     gpu: bool
     retention: Retention | None
     zone: str
@@ -129,6 +130,7 @@ def _rules(name: str, own: Choices, shared: Choices) -> Rules:
         queue=_first("forbid", own.concurrency, shared.concurrency) == "queue",
         timeout=_first(_TIMEOUT, own.timeout, shared.timeout),
         max_pause=own.max_pause or shared.max_pause,
+        carry_size=shared.carry_size if own.carry_size is None else own.carry_size,
         gpu=_first(False, own.gpu, shared.gpu),
         retention=own.retention or shared.retention,
         zone=schedule.timezone if schedule else "UTC",

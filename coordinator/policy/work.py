@@ -102,6 +102,8 @@ class RealWork(Work):
         environment = self._environment
         if rules.max_pause is not None:
             environment = {**environment, "CW_SNAPSHOT_MAX_PAUSE": f"{rules.max_pause.total_seconds():f}"}
+        if rules.carry_size is not None:
+            environment = {**environment, "CW_SNAPSHOT_CARRY_SIZE": str(rules.carry_size)}
         return await commands.run([*OURS, *words], environment, rules.timeout)
 
     async def hook(self, hook: Command, rules: Rules, given: Mapping[str, Any]) -> Ended:

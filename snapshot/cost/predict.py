@@ -113,7 +113,7 @@ class JobFacts:
     shared_bytes: int
     """Shared memory and deleted files, which criu copies during the pause; each object once."""
     carried_bytes: int
-    """Writable files on a tmpfs and private hugetlbfs pages, which we copy during the pause."""
+    """What we copy in the pause: writable files on a tmpfs or within `carry_size`, private huge pages."""
     reserved_bytes: int = 0
     """Private mappings, present or not, on a kernel without PAGEMAP_SCAN; else 0."""
     queues: int = 0

@@ -44,6 +44,8 @@ MAP_ANONYMOUS = 0x20
 MAP_HUGETLB = 0x40000
 MAP_GROWSDOWN = 0x100
 _MADV_DONTFORK = 10
+_OPEN_FOR_WRITING = bytes([10 << 3, os.O_RDWR])
+"""`fdflags` of such a mapping as protobuf encodes it. mmap needs a file that is open for reading, too."""
 
 O_ACCMODE = 0o3
 O_APPEND = 0o2000
@@ -72,6 +74,7 @@ def load_messages() -> None:
     message("fdinfo", "file_entry")
     message("core", "task_kobj_ids_entry")
     message("remap_file_path", "remap_file_path_entry")
+    message("mm", "mm_entry")
 
 
 def load_restore_messages() -> None:
@@ -174,14 +177,6 @@ class Vma:
     madv: int
     file_id: int = 0
     """Id of the mapped file in files.img."""
-    file_flags: int = 0
-    """Open flags of the mapping."""
-
-    @property
-    def writes_to_file(self) -> bool:
-        """Whether stores through it can change a file that others see."""
-        shared_file = self.status & VMA_FILE_SHARED and not self.status & VMA_MEMFD
-        return bool(shared_file) and self.file_flags & O_ACCMODE != os.O_RDONLY
 
     @property
     def carried(self) -> bool:
@@ -212,9 +207,18 @@ def vmas(folder: Path, ns_pid: int) -> list[Vma]:
 def _vmas(data: bytes, path: Path) -> list[Vma]:
     """Several steps of a pause ask for the same thousands of mappings."""
     (mm,) = _parse(data, path, "mm", "mm_entry")
-    return [
-        Vma(v.start, v.end, v.prot, v.flags, v.status, v.madv, v.shmid, v.fdflags) for v in mappings_of(mm)
-    ]
+    return [Vma(v.start, v.end, v.prot, v.flags, v.status, v.madv, v.shmid) for v in mappings_of(mm)]
+
+
+def files_mapped_for_writing(folder: Path) -> set[int]:
+    """Ids of the files that stores through a shared mapping can change. Fast enough for the pause."""
+    found: set[int] = set()
+    for path in folder.glob("mm-*.img"):
+        if _OPEN_FOR_WRITING in (data := _read(path)):
+            (mm,) = _parse(data, path, "mm", "mm_entry")
+            shared = (v for v in mm.vmas if v.fdflags and v.status & VMA_FILE_SHARED)
+            found.update(v.shmid for v in shared if not v.status & VMA_MEMFD)
+    return found
 
 
 def mappings_of(mm: Any) -> list[Any]:

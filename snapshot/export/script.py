@@ -75,6 +75,12 @@ unchanged() {{
     [ ! -e "$2" ] || cmp -s -- "$1" "$2" || fail "$2 is not as it was; move it away, and it will be recreated"
 }}
 
+# untouched TIME FILE: criu compares only the size of a file that the job writes in place.
+untouched() {{
+    [ ! -e "$2" ] || [ "$(stat -L -c %.9Y -- "$2")" = "$1" ] ||
+        fail "$2 has been written to since; if it is a copy of the file as it was: touch -d @$1 FILE"
+}}
+
 # folder MODE OWNER PATH: a temporary folder of the job is made if it is gone.
 folder() {{
     [ -e "$3" ] || {{ mkdir -p -m "$1" -- "$3" && chown -h -- "$2" "$3"; }}
@@ -214,6 +220,9 @@ def _file_lines(tree: PlainTree) -> list[str]:
         copy = f"{CARRIED}/{carried_name(record)}" if record.carried else "/dev/null"
         if record.carried and not grows:
             checks.append(shlex.join(["unchanged", copy, record.path]))
+        elif record.in_place and record.ino:
+            seconds, fraction = divmod(record.mtime_ns, 10**9)
+            checks.append(shlex.join(["untouched", f"{seconds}.{fraction:09}", record.path]))
         if record.carried or grows:
             asked = privileges.of_files([record], tree.owner)
             checks += [f"[ -e {shlex.quote(record.path)} ] || trusted {shlex.quote(line)}" for line in asked]

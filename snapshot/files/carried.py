@@ -7,7 +7,7 @@ import errno
 import os
 import stat
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,6 +26,8 @@ _READ_BYTES = 16 << 20
 """Bytes read between two deadline checks; takes 10 ms."""
 _ZEROS = bytes(1 << 20)
 
+Part = tuple[int, bytes | memoryview]
+
 
 class CarriedBytes:
     """The bytes of a file in our memory, without its holes; a source like those of `spool`.
@@ -33,7 +35,7 @@ class CarriedBytes:
     :param parts: offset, a multiple of the page size, and bytes of each piece, in order.
     """
 
-    def __init__(self, parts: Sequence[tuple[int, bytes]], size: int) -> None:
+    def __init__(self, parts: Sequence[Part], size: int) -> None:
         self._parts = parts
         self._starts = [start for start, _ in parts]
         self.size = size
@@ -45,29 +47,37 @@ class CarriedBytes:
         size: int,
         in_time: Callable[[], None] = lambda: None,
         spend: Callable[[int], None] = lambda _: None,
+        buffer: memoryview | None = None,
     ) -> CarriedBytes:
         """Read the first `size` bytes of a file.
 
         :param in_time: called periodically; raises when it takes too long.
         :param spend: called with the size of each piece before it is read; raises when that is too much.
+        :param buffer: holds as much of the file as it has room for, at the same offsets.
         """
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # never wait for a lease
         try:
-            parts: list[tuple[int, bytes]] = []
-            at = 0
+            parts: list[Part] = []
+            at, room = 0, len(buffer or b"") // STORED_PAGE * STORED_PAGE
             while at < size and (data := _next_data(fd, at)) is not None:
                 # Whole pages: the blocks of a disk may be smaller.
                 at = min(size, -(-os.lseek(fd, data, os.SEEK_HOLE) // STORED_PAGE) * STORED_PAGE)
-                for offset in range(data // STORED_PAGE * STORED_PAGE, at, _READ_BYTES):
+                offset = data // STORED_PAGE * STORED_PAGE
+                while offset < at:
                     in_time()
-                    spend(count := min(_READ_BYTES, at - offset))
-                    parts.append((offset, os.pread(fd, count, offset)))
+                    spend(count := min(_READ_BYTES, (min(at, room) if offset < room else at) - offset))
+                    if buffer is not None and offset < room:
+                        piece = buffer[offset : offset + count]
+                        parts.append((offset, piece[: os.preadv(fd, [piece], offset)]))
+                    else:
+                        parts.append((offset, os.pread(fd, count, offset)))
+                    offset += count
         finally:
             os.close(fd)
         return cls(parts, size)
 
     @property
-    def parts(self) -> Sequence[tuple[int, bytes]]:
+    def parts(self) -> Sequence[Part]:
         return self._parts
 
     def is_in(self, path: Path) -> bool:
@@ -128,16 +138,25 @@ def on_tmpfs(path: Path, root: Root = ROOT) -> bool:
 
 def tmpfs_below(root: Root) -> set[int]:
     """Device numbers of the tmpfs that a job with this root folder sees."""
-    return _tmpfs_in(root.mountinfo) if isinstance(root, ContainerRoot) else tmpfs_devices(os.getpid())
+    return devices_below(root, ("tmpfs",))
+
+
+def devices_below(root: Root, kinds: Collection[str]) -> set[int]:
+    """Device numbers of the file systems of these types that a job with this root folder sees."""
+    return _devices(root.mountinfo if isinstance(root, ContainerRoot) else _mountinfo(os.getpid()), kinds)
 
 
 def tmpfs_devices(pid: int) -> set[int]:
     """Device numbers of the tmpfs that a process has mounted."""
-    return _tmpfs_in((procfs.PROC / str(pid) / "mountinfo").read_bytes())
+    return _devices(_mountinfo(pid), ("tmpfs",))
 
 
-def _tmpfs_in(mountinfo: bytes) -> set[int]:
-    return {mount.device for mount in parse_mounts(mountinfo) if mount.kind == "tmpfs"}
+def _mountinfo(pid: int) -> bytes:
+    return (procfs.PROC / str(pid) / "mountinfo").read_bytes()
+
+
+def _devices(mountinfo: bytes, kinds: Collection[str]) -> set[int]:
+    return {mount.device for mount in parse_mounts(mountinfo) if mount.kind in kinds}
 
 
 @dataclass(frozen=True, slots=True)

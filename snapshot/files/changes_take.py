@@ -26,8 +26,9 @@ from cw_snapshot.snapshot.files.carried import CarriedBytes
 from cw_snapshot.snapshot.files.changes_format import DATA, FOLDERS, KEY, SET_ID, Entry, Summary, Type
 from cw_snapshot.snapshot.files.changes_of_hooks import of_hooks
 from cw_snapshot.snapshot.files.changes_walk import VANISHED, Seen, beneath, origin, walk
-from cw_snapshot.snapshot.files.evidence import PauseSpentError, with_facts
-from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.evidence import PauseSpentError
+from cw_snapshot.snapshot.files.records import FileRecord, with_facts
+from cw_snapshot.snapshot.files.written.times import is_past
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, as_its_user, open_beneath
@@ -39,8 +40,6 @@ _MEMORY_PARTS = 4
 """The copy may use our available memory divided by this."""
 _SLOW_BYTES = 64 << 20
 """Reading this much takes about as long as criu needs for a small job."""
-_SECOND, _TICK = 10**9, 20 * 10**6
-"""Nanoseconds. File times lag the clock by up to a tick (time(7)); some file systems keep only seconds."""
 _NAMED = 20
 _LOST_ATTRIBUTES = ("user.", "system.posix_acl", "security.capability")
 _FIX = "keep these files on a volume or in the image, or delete them"
@@ -221,8 +220,7 @@ class _Pass:
         Only the first store to a mapped page sets it (mm/filemap.c, filemap_page_mkwrite): either we know the
         mapping, or that store came after `begun_ns`. On a tmpfs, no store need set it.
         """
-        lag = _TICK if now.st_ctime_ns % _SECOND else _TICK + _SECOND
-        return now.st_ctime_ns + lag < self.begun_ns and now.st_ino not in self.mapped
+        return is_past(now.st_ctime_ns, self.begun_ns) and now.st_ino not in self.mapped
 
     def _copy_file(self, path: str, fd: int, now: os.stat_result, *, quiet: bool) -> _Copy:
         file, before = Path(f"/proc/self/fd/{fd}"), self.spent

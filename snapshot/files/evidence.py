@@ -1,7 +1,7 @@
 """How a take learns what the files of a job contain at the instant of its snapshot.
 
     at_stop     in the pause: copies what the job could change a moment later
-    soon_after  before the pages are stored: copies what will be gone with this machine, samples growing files
+    soon_after  before the pages are stored: copies what will be gone with this machine, hashes growing files
     after_go    later: digests the rest
 
 A file's content is known by a copy that the snapshot carries, by its build-id (ELF), by a digest, or only by
@@ -12,39 +12,44 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path, PurePosixPath
+from typing import Any
 
 from blake3 import blake3
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.carried import CarriedBytes, tmpfs_below
-from cw_snapshot.snapshot.files.kinds import draft_kind
-from cw_snapshot.snapshot.files.records import FileRecord, by_path, is_volatile, lead, leading
+from cw_snapshot.snapshot.files.kinds import Kind, draft_kind, kind_of
+from cw_snapshot.snapshot.files.records import FileRecord, by_path, is_volatile, lead, leading, with_facts
+from cw_snapshot.snapshot.files.written import choice, times
+from cw_snapshot.snapshot.files.written.ahead import LargeFiles
 from cw_snapshot.snapshot.kernel.roots import Root
-from cw_snapshot.snapshot.kernel.trusted_paths import Held, hold, look
+from cw_snapshot.snapshot.kernel.trusted_paths import hold, look
 
 _FULL_DIGEST_BYTES = 64 << 20
 """Files up to this size are digested whole; larger ones are sampled."""
 _SAMPLES = 64
 _SAMPLE_BYTES = 64 << 10
-_STOPPED_FILE_BYTES = 1 << 20
-"""Largest file on a disk that is copied while the job is stopped (0.5 ms)."""
-_STOPPED_TOTAL_BYTES = 8 << 20
+_PROVEN_TOTAL_BYTES = 1 << 30
+"""Of files that are written in place and digested whole, before the pages are read (0.5 s)."""
 _VOLATILE_TOTAL_BYTES = 64 << 20
 """Copied after the pause. Enough for unpacked libraries and compiled kernels; data sets stay out."""
+_HELD_FILES = 256
+"""Each costs a descriptor. The newest are held: those the job is about to delete."""
 _READ_BYTES = 1 << 20
 
 
 class SharedFileMissedError(CwError):
-    """The job mapped {path} between preflight and the stop, too late for its bytes to be carried; the
-    snapshot is lost, but the job keeps running.
+    """{path} could not be copied in the pause, although the job has it mapped: another process replaced it,
+    or root may not read it. The snapshot is lost, but the job keeps running.
 
-    Fix: take again.
+    Fix: find out which process outside the job changes that file, and start it within the job.
     """
 
     exit_code = ExitCode.LOST
@@ -59,8 +64,11 @@ class PauseSpentError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def digest(path: Path, size: int, *, sampled: bool) -> str:
-    """Digest of the first `size` bytes, or of samples of them; empty when the file can't be read that far."""
+def digest(path: Path, size: int, *, sampled: bool, valid: Callable[[], bool] = lambda: True) -> str:
+    """Digest of the first `size` bytes, or of samples of them; empty when the file can't be read that far.
+
+    :param valid: asked after each block; the digest is empty once it says no.
+    """
     if sampled and size >= _SAMPLE_BYTES:
         step = (size - _SAMPLE_BYTES) // (_SAMPLES - 1)
         spans = [(index * step, _SAMPLE_BYTES) for index in range(_SAMPLES)]
@@ -71,7 +79,7 @@ def digest(path: Path, size: int, *, sampled: bool) -> str:
         with path.open("rb") as file:
             for at, count in spans:
                 file.seek(at)
-                if len(block := file.read(count)) < count:
+                if len(block := file.read(count)) < count or not valid():
                     return ""
                 hasher.update(block)
     except OSError:
@@ -86,17 +94,8 @@ class StopEvidence:
     records: list[FileRecord]
     carried: dict[str, CarriedBytes]
     """The bytes of the carried files, by stream name."""
-
-
-def carried_at_stop(records: Iterable[FileRecord], in_memory: Collection[int]) -> list[FileRecord]:
-    """Choose the files to copy in the pause: writable files that are small or on a tmpfs.
-
-    :param in_memory: device numbers of the tmpfs.
-    """
-    written = [r for r in leading(records) if r.writable and r.ino]
-    small = [r for r in written if r.dev not in in_memory and r.size <= _STOPPED_FILE_BYTES]
-    small.sort(key=lambda r: (r.append, r.size))  # a restore can do without appended files
-    return [r for r in written if r.dev in in_memory] + _within(small, _STOPPED_TOTAL_BYTES)
+    held: dict[str, Path] = field(default_factory=dict)
+    """Paths that lead to the volatile files of the stop, even once the job has deleted them."""
 
 
 def carried_later(records: Iterable[FileRecord]) -> list[FileRecord]:
@@ -106,18 +105,9 @@ def carried_later(records: Iterable[FileRecord]) -> list[FileRecord]:
         for r in leading(records)
         if (is_volatile(r.path) or r.our_launcher) and not r.carried and r.times_tell
     ]
-    return _within(
+    return choice.within(
         sorted(wanted, key=lambda r: (not r.our_launcher, r.append, -r.mtime_ns)), _VOLATILE_TOTAL_BYTES
     )
-
-
-def _within(records: Iterable[FileRecord], budget: int) -> list[FileRecord]:
-    chosen = []
-    for record in records:
-        if record.size <= budget:
-            budget -= record.size
-            chosen.append(record)
-    return chosen
 
 
 def _unlimited() -> timedelta:
@@ -129,27 +119,53 @@ def at_stop(
     root: Root,
     mapped: Collection[str],
     left: Callable[[], timedelta] = _unlimited,
+    large: LargeFiles | None = None,
+    holding: ExitStack | None = None,
 ) -> StopEvidence:
     """Inspect the files while the job is stopped.
 
     :param root: our path to the job's file system root.
-    :param mapped: files that were mapped shared and writable just before the stop.
+    :param mapped: files that are mapped shared and writable.
     :param left: returns the time left in the pause.
+    :param large: chooses the large files to copy; without it, none is.
+    :param holding: keeps :attr:`StopEvidence.held` valid.
     :raises PauseSpentError: reading would make the pause too long.
     """
     groups = by_path(replace(r, mapped=True) if r.path in mapped else r for r in found)
     for path, group in groups.items():
         if lead(group).writable or not group[0].build_id:  # a library can wait
             groups[path] = _looked_at(group, root)
-    carried: dict[str, CarriedBytes] = {}
-    for record in carried_at_stop(_all(groups), tmpfs_below(root)):
+    evidence, large = StopEvidence([], {}), large or LargeFiles(root)
+    records, in_memory = _inspected(groups), tmpfs_below(root)
+    for record in choice.small(records, in_memory) + large.choose(records, in_memory):
         in_time = partial(_in_time, left, record.path)
         in_time()
         with suppress(OSError), hold(record.path, root) as file:  # on NFS root may be nobody
-            if _is_same(record, file):
-                data = CarriedBytes.read(file.path, record.size, in_time)
-                groups[record.path] = _carry(groups[record.path], data, carried)
-    return StopEvidence(_all(groups), carried)
+            if record.is_file(file.stat):
+                data = CarriedBytes.read(
+                    file.path, record.size, in_time, buffer=large.buffer_for(record.path)
+                )
+                groups[record.path] = _carry(groups[record.path], data, evidence.carried)
+    now = time.time_ns()
+    for record in (r for r in leading(_inspected(groups)) if r.in_place and not r.carried):
+        protected = not record.mapped or (record.dev, record.ino, record.mtime_ns) in large.protected
+        if protected and times.is_past(record.mtime_ns, now):
+            _note(groups, record, settled=True)
+    if holding is not None:
+        for record in carried_later(_inspected(groups))[:_HELD_FILES]:
+            with suppress(OSError), hold(record.path, root) as file:
+                holding.callback(os.close, fd := os.dup(file.fd))
+                evidence.held[record.path] = Path(f"/proc/self/fd/{fd}")
+    return replace(evidence, records=_all(groups))
+
+
+def _inspected(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
+    """Without the libraries, which are most of a job's files."""
+    return [record for group in groups.values() if group[0].ino for record in group]
+
+
+def _note(groups: dict[str, list[FileRecord]], record: FileRecord, **facts: Any) -> None:
+    groups[record.path] = [replace(r, **facts) for r in groups[record.path]]
 
 
 def _in_time(left: Callable[[], timedelta], path: str) -> None:
@@ -175,57 +191,58 @@ def _looked_at(group: list[FileRecord], root: Root) -> list[FileRecord]:
     return [with_facts(record, now) for record in group] if stat.S_ISREG(now.st_mode) else group
 
 
-def with_facts(record: FileRecord, now: os.stat_result) -> FileRecord:
-    """A record with what `stat` adds to criu's images."""
-    return replace(
-        record,
-        size=record.size or now.st_size,
-        mode=record.mode or now.st_mode,
-        uid=now.st_uid,
-        gid=now.st_gid,
-        mtime_ns=now.st_mtime_ns,
-        dev=now.st_dev,
-        ino=now.st_ino,
-    )
-
-
 def soon_after(
-    evidence: StopEvidence, root: Root, written: Collection[int], *, quiet_before: float = 0.0
+    evidence: StopEvidence,
+    root: Root,
+    *,
+    outputs: Collection[str] = (),
+    began: float = 0.0,
+    goes_on: bool = True,
 ) -> StopEvidence:
     """Read what the job is likely to delete, rename or extend soon.
 
-    :param written: ids of files mapped shared and writable at the stop, from the images.
-    :param quiet_before: a mapped file last changed before this time (seconds since 1970) can't be written
-        unnoticed. Pass the job's start time, or infinity for a job that never runs again.
-    :raises SharedFileMissedError: one on a tmpfs was mapped too late to be carried.
+    :param outputs: where the root's stdout and stderr go.
+    :param began: the job's start, in seconds since 1970. It has never stored to a file that is older.
+    :param goes_on: the job keeps running after the take.
+    :raises SharedFileMissedError: a mapped file on a tmpfs was not carried.
     """
     groups, carried = by_path(evidence.records), dict(evidence.carried)
     in_memory = tmpfs_below(root)
     for path, known in groups.items():
-        group = known if known[0].ino else _looked_at(known, root)
-        if any(r.mapped or r.id in written for r in group):
-            first = group[0]
-            if not first.carried and first.dev in in_memory:
+        groups[path] = known if known[0].ino else _looked_at(known, root)
+        if (record := lead(groups[path])).in_place and not record.carried:
+            if record.mapped and record.dev in in_memory:
                 raise SharedFileMissedError(path=path)
-            settled = not first.carried and first.mtime_ns / 1e9 < quiet_before
-            group = [replace(r, mapped=True, settled=settled) for r in group]
-        groups[path] = group
-    _carry_volatile(groups, root, carried)
-    for record in leading(_all(groups)):
-        sampled = not draft_kind(record)  # two checkpoints may differ in a few bytes
-        if record.sequential and not record.carried and (content := _digest_of_head(record, root, sampled)):
-            groups[record.path] = [replace(r, digest=content, sampled=sampled) for r in groups[record.path]]
+            if not goes_on or times.is_past(record.mtime_ns, int(began * times.SECOND)):
+                _note(groups, record, settled=True)
+    _carry_volatile(groups, root, carried, evidence.held)
+    growing = []
+    for record in (r for r in leading(_all(groups)) if r.writable and not (r.mapped or r.carried)):
+        kind = kind_of(record, paths=groups, outputs=outputs, sqlite=False, locked=())
+        if kind is Kind.LOG or not record.in_place:
+            sampled = not draft_kind(record)  # two checkpoints may differ in a few bytes
+            if content := _digest_of_head(record, root, sampled=sampled, unchanged=False):
+                _note(groups, record, digest=content, sampled=sampled)
+        elif record.settled and kind is not Kind.DATABASE and record.mtime_ns / 1e9 >= began:
+            growing.append(record)
+    # The job's next write ends the chance of a proof, so the small ones go first.
+    for record in choice.within(sorted(growing, key=lambda r: r.size), _PROVEN_TOTAL_BYTES):
+        _note(groups, record, digest=_digest_of_head(record, root, sampled=False, unchanged=True))
     return StopEvidence(_all(groups), carried)
 
 
 def _carry_volatile(
-    groups: dict[str, list[FileRecord]], root: Root, carried: dict[str, CarriedBytes]
+    groups: dict[str, list[FileRecord]],
+    root: Root,
+    carried: dict[str, CarriedBytes],
+    held: Mapping[str, Path],
 ) -> None:
     for record in carried_later(_all(groups)):
-        with suppress(OSError), hold(record.path, root) as file:
-            if _unchanged(record, file):
-                data = CarriedBytes.read(file.path, record.size)
-                if _unchanged(record, file):
+        with suppress(OSError), ExitStack() as stack:
+            path = held.get(record.path) or stack.enter_context(hold(record.path, root)).path
+            if _unchanged(record, path):
+                data = CarriedBytes.read(path, record.size)
+                if _unchanged(record, path):
                     groups[record.path] = _carry(groups[record.path], data, carried)
 
 
@@ -242,7 +259,7 @@ def since(earlier: Iterable[FileRecord], evidence: StopEvidence, root: Root) -> 
             same += (replace(then, id=r.id, flags=r.flags, pos=r.pos) for r in group)
         else:
             groups[path] = group if now.ino else _looked_at(group, root)
-    _carry_volatile(groups, root, carried)
+    _carry_volatile(groups, root, carried, evidence.held)
     return StopEvidence(same + _all(groups), carried)
 
 
@@ -250,11 +267,19 @@ def _version(record: FileRecord) -> object:
     return record.size, record.mode, record.build_id or (record.ino, record.mtime_ns)
 
 
-def _digest_of_head(record: FileRecord, root: Root, sampled: bool) -> str:
-    """Digest what a growing file held at the stop, to distinguish it from a later file of the same name."""
+def _digest_of_head(record: FileRecord, root: Root, *, sampled: bool, unchanged: bool) -> str:
+    """Digest the first bytes of the stop's file, under the name that it has now.
+
+    :param unchanged: only while it is as at the stop. Without that, the digest merely distinguishes a
+        growing file from a later file of the same name.
+    """
     with suppress(OSError), hold(present_name(record, root) or record.path, root) as file:
-        if _is_same(record, file):
-            return digest(file.path, record.size, sampled=sampled)
+
+        def valid() -> bool:
+            return not unchanged or _unchanged(record, file.path)
+
+        if record.is_file(file.stat) and valid():
+            return digest(file.path, record.size, sampled=sampled, valid=valid)
     return ""
 
 
@@ -279,27 +304,12 @@ def after_go(evidence: StopEvidence, root: Root) -> list[FileRecord]:
         if record.carried:
             content = evidence.carried[record.carried].digest()
         elif not record.build_id and record.times_tell and (record.sampled or not record.digest):
-            content = _digest_if_unchanged(record, root, sampled=sampled)
+            content = _digest_of_head(record, root, sampled=sampled, unchanged=True)
         if content:
             groups[path] = [replace(r, digest=content, sampled=sampled) for r in group]
     return _all(groups)
 
 
-def _digest_if_unchanged(record: FileRecord, root: Root, *, sampled: bool) -> str:
-    with suppress(OSError), hold(record.path, root) as file:
-        if _unchanged(record, file):
-            content = digest(file.path, record.size, sampled=sampled)
-            return content if _unchanged(record, file) else ""
-    return ""
-
-
-def _is_same(record: FileRecord, file: Held) -> bool:
-    return stat.S_ISREG(file.stat.st_mode) and (file.stat.st_dev, file.stat.st_ino) == (
-        record.dev,
-        record.ino,
-    )
-
-
-def _unchanged(record: FileRecord, file: Held) -> bool:
-    now = os.fstat(file.fd)
-    return _is_same(record, file) and (now.st_size, now.st_mtime_ns) == (record.size, record.mtime_ns)
+def _unchanged(record: FileRecord, held: Path) -> bool:
+    now = held.stat()
+    return record.is_file(now) and (now.st_size, now.st_mtime_ns) == (record.size, record.mtime_ns)

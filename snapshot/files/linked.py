@@ -174,7 +174,7 @@ def findings(
     for one in find(pid, descriptors, mappings):
         if _other_name_for(pid, one) is not None:
             continue
-        if one.written or one.size > procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS:
+        if not _can_be_copied(one):
             yield Finding(
                 "deleted-link",
                 Severity.REFUSAL,
@@ -191,6 +191,10 @@ def findings(
                 "restored job reads a copy as of the snapshot",
                 f"{who} {one.where}",
             )
+
+
+def _can_be_copied(one: LinkedFile) -> bool:
+    return not one.written and one.size <= procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS
 
 
 def _link_command(pid: int, one: LinkedFile) -> str:
@@ -271,13 +275,17 @@ class _Notes:
                 link, *file = map(int, rest.split())
                 self.links[link] = tuple(file)
 
+    def next_copy(self) -> int:
+        return max(self.copies.values(), default=_FIRST_COPY) + 1
 
-def mend(folder: Path, root: Root) -> list[Finding]:
+
+def mend(folder: Path, root: Root, members: Sequence[Member] = ()) -> list[Finding]:
     """Replace criu's links with the files' remaining names, while the job is stopped.
 
     :param folder: criu's images.
     :param root: our path to the job's file system root.
-    :raises NamelessFileError: a file has no reachable name.
+    :param members: the stopped processes, for files that they have opened or changed since :func:`prepare`.
+    :raises NamelessFileError: a file has no reachable name, and the job can change it.
     """
     remapped = folder / "remap-fpath.img"
     if not remapped.exists():
@@ -295,22 +303,31 @@ def mend(folder: Path, root: Root) -> list[Finding]:
         deleted = absolute(file.reg.name)
         if _DELETED_ON_NFS.fullmatch(Path(deleted).name):
             if seen not in notes.copies:
-                notes.copies[seen] = _copy_now(folder, len(notes.copies), root, deleted, (seen[0], seen[1]))
+                notes.copies[seen] = _copy_now(folder, notes, root, deleted, (seen[0], seen[1]))
             remap.remap_type, remap.remap_id = _GHOST, notes.copies[seen]
-        elif name := _name_of(notes, folder, root, deleted, (seen[0], seen[1])):
+        elif name := _name_of(notes, root, deleted, (seen[0], seen[1])):
             file.reg.name = name
-        elif (copy := notes.copies.get(seen)) is not None:
-            remap.remap_type, remap.remap_id = _GHOST, copy
         else:
-            raise NamelessFileError(path=deleted)
+            if seen not in notes.copies:
+                notes.copies[seen] = _copy_late(folder, notes, members, deleted, (seen[0], seen[1]))
+            remap.remap_type, remap.remap_id = _GHOST, notes.copies[seen]
     links = set(notes.links)
     images.store(folder / "files.img", [file for file in files if file.id not in links])
     images.store(remapped, [entry for entry in remaps if entry.remap_type != _LINKED])
     return []
 
 
-def _copy_now(folder: Path, copies: int, root: Root, file: str, identity: Identity) -> int:
-    number = _FIRST_COPY + copies + 1
+def _copy_late(folder: Path, notes: _Notes, members: Sequence[Member], file: str, identity: Identity) -> int:
+    linked = (one for m in members for one in find(m.pid, procfs.descriptors(m.pid), procfs.mappings(m.pid)))
+    held = [one for one in linked if one.identity == identity]
+    if not held or not all(map(_can_be_copied, held)):
+        raise NamelessFileError(path=file)
+    _copy(folder, number := notes.next_copy(), held[0].path, identity)
+    return number
+
+
+def _copy_now(folder: Path, notes: _Notes, root: Root, file: str, identity: Identity) -> int:
+    number = notes.next_copy()
     try:
         with hold(file, root) as held:
             _copy(folder, number, held.path, identity)
@@ -319,7 +336,7 @@ def _copy_now(folder: Path, copies: int, root: Root, file: str, identity: Identi
     return number
 
 
-def _name_of(notes: _Notes, folder: Path, root: Root, deleted: str, identity: Identity) -> str | None:
+def _name_of(notes: _Notes, root: Root, deleted: str, identity: Identity) -> str | None:
     name = notes.names.get(identity)
     if name is not None:
         with suppress(OSError):
@@ -328,11 +345,9 @@ def _name_of(notes: _Notes, folder: Path, root: Root, deleted: str, identity: Id
                 return name
     if (name := other_name(root, deleted, identity)) is not None:
         notes.names[identity] = name  # of all who have it open
-        with (folder / NOTES).open("a", encoding="utf-8") as file:
-            file.write(_named(identity, name, written=True))  # nobody has looked
     return name
 
 
 def written(folder: Path) -> set[str]:
-    """The names that :func:`mend` gave to files which the job may change through a mapping."""
+    """The names that :func:`prepare` found for files which the job may change through a mapping."""
     return _Notes(folder).written

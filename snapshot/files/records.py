@@ -6,7 +6,7 @@ import os
 import stat
 import struct
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -54,7 +54,7 @@ class FileRecord:
     carried: str = ""
     """Stream of the snapshot that has its bytes, or empty."""
     settled: bool = False
-    """It is mapped, but the job had never stored to it or never ran again: its times show any change."""
+    """It is written :attr:`in_place`, and any change after the stop shows in its time."""
 
     @property
     def writable(self) -> bool:
@@ -78,10 +78,21 @@ class FileRecord:
         return self.writable and not self.mapped and (self.append or self.pos >= self.size)
 
     @property
+    def in_place(self) -> bool:
+        """Whether the job must be expected to change bytes that it has written. The offset of a file that is
+        also open for reading says nothing: pwrite does not move it."""
+        only_appends = self.sequential and (self.append or self.flags & images.O_ACCMODE == os.O_WRONLY)
+        return self.writable and not only_appends
+
+    @property
     def times_tell(self) -> bool:
-        """Whether an unchanged mtime means unchanged bytes. Only the first store to a mapped page sets it
-        (mm/filemap.c, filemap_page_mkwrite)."""
-        return self.settled or not self.mapped
+        """Whether an unchanged mtime means unchanged bytes (:mod:`.written.times`). Older versions made a
+        digest, and set `settled` only for mapped files."""
+        return self.settled or not self.in_place or bool(self.digest and not self.mapped)
+
+    def is_file(self, now: os.stat_result) -> bool:
+        """Whether `now` is of the very file of the stop."""
+        return stat.S_ISREG(now.st_mode) and (now.st_dev, now.st_ino) == (self.dev, self.ino)
 
     def to_json(self) -> dict[str, Any]:
         # Older versions refuse a snapshot with a field that they don't know.
@@ -90,6 +101,20 @@ class FileRecord:
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> FileRecord:
         return cls(**data)
+
+
+def with_facts(record: FileRecord, now: os.stat_result) -> FileRecord:
+    """A record with what `stat` adds to criu's images."""
+    return replace(
+        record,
+        size=record.size or now.st_size,
+        mode=record.mode or now.st_mode,
+        uid=now.st_uid,
+        gid=now.st_gid,
+        mtime_ns=now.st_mtime_ns,
+        dev=now.st_dev,
+        ino=now.st_ino,
+    )
 
 
 def records(folder: Path) -> list[FileRecord]:
@@ -148,8 +173,13 @@ def by_path(found: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:
 
 def lead(group: Sequence[FileRecord]) -> FileRecord:
     """The record that decides for a file that is open several times. Random writers rank first, then
-    appenders, then readers."""
-    return max(group, key=lambda r: 2 * (r.writable and not r.append) + r.writable)
+    appenders, then readers. One that writes at the end counts as :attr:`~FileRecord.in_place` if another
+    reads or writes in place: it is returned with the access mode O_ACCMODE, which tells it from O_RDWR."""
+    first = max(group, key=lambda r: (r.writable, not r.append, r.sequential))
+    if first.writable and not (first.in_place or first.append):
+        others = any(r.in_place or r.flags & images.O_ACCMODE != os.O_WRONLY for r in group)
+        return replace(first, flags=first.flags | images.O_ACCMODE) if others else first
+    return first
 
 
 def leading(found: Iterable[FileRecord]) -> list[FileRecord]:

@@ -170,6 +170,8 @@ def _difference(record: FileRecord, now: FileNow) -> str:
 
 
 def _unknown(record: FileRecord) -> str:
+    if not record.times_tell and record.mapped:
+        return "stores through its mapping leave no trace in its time, and its content then is not known"
     if not record.sampled:
         return "it was replaced or written to since, and its content at the snapshot is not known"
     seconds = f"{record.mtime_ns // 10**9}.{record.mtime_ns % 10**9:09}"
@@ -226,7 +228,7 @@ def _rewind(record: FileRecord, now: FileNow, kind: Kind, why: str) -> Decision:
         return Decision(record, Act.REFUSE, f"{why}; {_OTHER_FOLDER}")
     sure = now.same_prefix or not (record.carried or kind in _DRAFTS)
     # Truncating a mapped file would affect other processes' mappings.
-    if _only_grew(record, now) and sure and not (record.carried and record.mapped):
+    if _only_grew(record, now, kind) and sure and not (record.carried and record.mapped):
         return Decision(record, Act.REWIND, why, unproven=now.same_prefix is None)
     if kind is Kind.LOG:  # rotated
         return Decision(record, Act.KEEP, why)
@@ -234,22 +236,30 @@ def _rewind(record: FileRecord, now: FileNow, kind: Kind, why: str) -> Decision:
         return Decision(record, Act.REFUSE, f"{why}; {_OTHER_FOLDER}")
     if record.carried:
         return Decision(record, Act.REWRITE, why)
-    return Decision(record, Act.REFUSE, f"{why}; the snapshot has no copy of what was overwritten")
+    return Decision(record, Act.REFUSE, f"{why}; {_no_copy(record, now)}")
 
 
-def _only_grew(record: FileRecord, now: FileNow) -> bool:
-    """Whether the file still begins with its bytes of the snapshot, or nothing suggests otherwise."""
+def _no_copy(record: FileRecord, now: FileNow) -> str:
+    lack = "the snapshot has no copy of what was overwritten"
+    if now.exists and now.same_prefix is None and now.size >= record.size:
+        lack = f"the job may have overwritten some of its first {record.size} bytes, which were not carried"
+    return f"{lack}: restore another snapshot, and raise the setting `carry_size` for later takes"
+
+
+def _only_grew(record: FileRecord, now: FileNow, kind: Kind) -> bool:
+    """Whether the file still begins with its bytes of the snapshot. Without proof, that is assumed only of
+    logs and of files that are open for nothing but writing at their end."""
     if not now.exists or now.size < record.size:
         return False
-    if now.same_prefix is None:
-        return record.sequential or now.mtime_ns == record.mtime_ns
-    return now.same_prefix
+    if now.same_prefix is not None:
+        return now.same_prefix
+    untouched = record.times_tell and (now.mtime_ns, now.size) == (record.mtime_ns, record.size)
+    return untouched or kind is Kind.LOG or not record.in_place
 
 
 def _redirect(record: FileRecord, now: FileNow, kind: Kind) -> Decision:
     if kind is Kind.DATABASE and now.exists and (why := _difference(record, now)):
         return _changed(record, now, FilePolicy.REFUSE, kind, why)  # the job opens its other files by name
-    if record.carried or _only_grew(record, now):
+    if record.carried or _only_grew(record, now, kind):
         return Decision(record, Act.REDIRECT, unproven=now.same_prefix is None and not record.carried)
-    why = "its content as of the snapshot no longer exists, so it can't be copied"
-    return Decision(record, Act.REFUSE, why)
+    return Decision(record, Act.REFUSE, f"it can't be copied as it was; {_no_copy(record, now)}")

@@ -15,11 +15,12 @@ from cw_snapshot.snapshot.files.builds import LIBRARIES
 from cw_snapshot.snapshot.files.carried import on_tmpfs
 from cw_snapshot.snapshot.files.choices import with_choices
 from cw_snapshot.snapshot.files.evidence import digest, present_name
-from cw_snapshot.snapshot.files.kinds import HDF5_MAGIC, SQLITE_MAGIC, Kind, kind_of
+from cw_snapshot.snapshot.files.kinds import HDF5_MAGIC, SQLITE_MAGIC, Kind, draft_kind, kind_of
 from cw_snapshot.snapshot.files.place_evidence import born
 from cw_snapshot.snapshot.files.records import FileRecord, by_path, is_volatile, lead
 from cw_snapshot.snapshot.files.rules import Act, Decision, FileNow, FilePolicy, decide
 from cw_snapshot.snapshot.files.use import databases, locks
+from cw_snapshot.snapshot.files.written.times import SECOND
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, Held, hold, look
 from cw_snapshot.snapshot.runtimes.additions import is_driver_file
@@ -96,15 +97,20 @@ def same_prefix(record: FileRecord, file: Held) -> bool | None:
     now = file.stat
     if not record.digest or now.st_size < record.size:
         return None
-    if (
-        record.sampled
-        and record.times_tell
-        and (now.st_mtime_ns, now.st_size) == (record.mtime_ns, record.size)
-    ):
+    weak = record.sampled or _maybe_later(record, now)
+    if weak and record.times_tell and (now.st_mtime_ns, now.st_size) == (record.mtime_ns, record.size):
         return True
     if digest(file.path, record.size, sampled=record.sampled) != record.digest:
         return False
-    return None if record.sampled else True  # samples can only prove a difference
+    return None if weak else True  # it can only prove a difference
+
+
+def _maybe_later(record: FileRecord, now: os.stat_result) -> bool:
+    """Whether the digest may be of bytes that the job wrote after the stop. Older versions hashed a draft
+    whatever its time, and believed times of whole seconds."""
+    if record.carried or record.settled or not record.in_place:
+        return False
+    return bool(draft_kind(record)) or (now.st_size > record.size and not record.mtime_ns % SECOND)
 
 
 def _renamed_to(record: FileRecord, root: Root) -> str:
@@ -168,7 +174,7 @@ def decide_all(
     return [
         one
         for decision, group in zip(leads, groups.values(), strict=True)
-        for one in (decision, *(replace(decision, record=r) for r in group if r is not decision.record))
+        for one in (decision, *(replace(decision, record=r) for r in group if r.id != decision.record.id))
     ]
 
 

@@ -37,7 +37,6 @@ class Layout:
     """VmFlags of the private ones, by (start, end)."""
     anonymous: Runs = field(default_factory=list)
     executable: Runs = field(default_factory=list)
-    files_written: set[str] = field(default_factory=set)
 
     @classmethod
     def read(cls, pid: int) -> Layout:
@@ -57,10 +56,7 @@ class Layout:
             assert head is not None, "proc(5)"
             flags, _, block = following.partition("\n")
             start, end, perms, name = int(head[1], 16), int(head[2], 16), head[3], head[5]
-            if perms[3] != "p":
-                if "mw" in flags:
-                    layout.files_written.add(name)
-            elif not name.startswith(_KERNEL_S_OWN):
+            if perms[3] == "p" and not name.startswith(_KERNEL_S_OWN):
                 layout.flags[start, end] = flags.strip()
                 if head[4] == "0":
                     layout.anonymous.append((start, end - start))

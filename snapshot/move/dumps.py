@@ -37,9 +37,9 @@ class _Dump(NodeTake):
         )
         return {**told, "boot": procfs.boot_id()}
 
-    def _read_files(self, mapped: set[str]) -> None:
+    def _read_files(self) -> None:
         self.notes += mended_images.while_stopped(self._images, self._root_dir, self.tree.living)
-        self._files.at_stop(self._images, mapped, self.time_left)
+        self._files.at_stop(self._images, self.time_left)
 
     def time_left(self) -> timedelta:
         """What is left of the pause."""
@@ -54,7 +54,7 @@ class FirstDump(_Dump):
     _drain_for = ""
 
     def _read_while_stopped(self) -> None:
-        self._read_files({path for seen in self._foresight.values() for path in seen.files_written})
+        self._read_files()
 
     def _copy_held(self, journal: Journal) -> None:
         self.without_shadow += (
@@ -71,7 +71,7 @@ class FirstDump(_Dump):
     def cargo(self) -> Cargo:
         """The skeleton by which the destination checks files and lays out memory. It is never restored."""
         assert self._root_facts is not None
-        carried = self._files.carry(self._images, (), self._root_facts, self.tree)
+        carried = self._files.carry(self._images, self._root_facts, self.tree)
         self._files.complete(self._root_facts)
         # The last dump numbers its streams anew.
         self.records = [replace(r, carried=r.carried and f"first/{r.carried}") for r in self._files.records]
@@ -120,7 +120,7 @@ class LastDump(_Dump):
         for ns_pid, layout in layouts.items():
             seen = self._foresight.get(ns_pid)
             vm_flags.correct(self._images, ns_pid, seen.flags if seen else {}, layout.flags)
-        self._read_files({path for layout in layouts.values() for path in layout.files_written})
+        self._read_files()
         self._files.is_own_folder = first._files.is_own_folder
         carried = self._files.since(first.records, self._images, self._root_facts)
         self.notes += mended_images.at_leisure(self._images)

@@ -80,7 +80,9 @@ class ArrivingFiles:
                     _version(first.path),
                 )
                 decision = self._checked[key] = self._checked.get(key) or self._as_restored(first, metadata)
-            decisions += [replace(decision, record=r) for r in (first, *(r for r in group if r is not first))]
+            decisions += [
+                replace(decision, record=r) for r in (first, *(r for r in group if r.id != first.id))
+            ]
         return decisions
 
     def _as_restored(self, record: FileRecord, metadata: Mapping[str, Any]) -> Decision:

@@ -7,7 +7,6 @@ sockets.
 
 from __future__ import annotations
 
-import math
 import os
 import stat
 from collections.abc import Collection, Iterator, Sequence
@@ -23,11 +22,12 @@ from cw_snapshot.snapshot.files.carried import tmpfs_below
 from cw_snapshot.snapshot.files.changes_format import SET_ID
 from cw_snapshot.snapshot.files.kinds import Kind, kind_of
 from cw_snapshot.snapshot.files.place_evidence import Need, Place
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, is_volatile, leading
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, is_volatile, leading, with_facts
 from cw_snapshot.snapshot.files.rules import Act, FileNow, FilePolicy, decide
 from cw_snapshot.snapshot.files.survey import observe, outputs_of
 from cw_snapshot.snapshot.files.use import databases
 from cw_snapshot.snapshot.files.use.temporary import TemporaryFolders
+from cw_snapshot.snapshot.files.written import ahead, choice
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
@@ -56,17 +56,18 @@ _WARNINGS = {
         "if the job must not repeat transactions, take it with --stop",
     ),
     "written-in-place": (
-        "the job can overwrite a file that is too large to carry: once it has, no restore can rewind it",
-        "take it with --stop",
+        "the job can overwrite a file that is too large to carry: the snapshot may be good only until that "
+        "file changes",
+        "raise `take --carry-size` (setting `carry_size`) above the size of such files, or take with --stop",
     ),
     "large-output": (
         "the job is writing a file that is too large to carry: a restore needs it at this path",
-        "if the job will move or replace it, take again afterwards",
+        "if the job will move or replace it, raise `take --carry-size` (setting `carry_size`)",
     ),
     "half-written": (
         "the job is in the middle of a save that the snapshot can't carry: a restore may be refused once the "
         "job has finished it",
-        "take again when the job has finished writing",
+        "keep an older snapshot too; for a single file, raise `take --carry-size` (setting `carry_size`)",
     ),
 }
 
@@ -94,6 +95,7 @@ def findings(
         only_read = kind is Kind.LOCK_TABLE or (
             kind in (Kind.DATABASE, Kind.IDLE_SQLITE) and not databases.is_written(record, files, job.began)
         )
+        only_read |= record.mapped and record.mtime_ns / 1e9 < job.began and kind is Kind.PLAIN  # a data set
         found += _about_file(record, now, kind, root, goes_on=goes_on, only_read=only_read)
     found += [
         ("volatile-files", f"{place.entries} file(s) in {place.path}")
@@ -134,10 +136,21 @@ def _about_file(
         yield "database" if kind is Kind.DATABASE else _IDLE_SQLITE, record.path
     elif kind is Kind.IN_DRAFT_FOLDER or (kind is Kind.DRAFT and not record.carried):
         yield "half-written", f"{record.path}, {record.size} bytes"
-    elif kind is Kind.PLAIN and record.sequential and not (record.carried or record.append):
+    elif kind is not Kind.PLAIN or record.carried or record.append:
+        return
+    elif not record.in_place:
         yield "large-output", f"{record.path}, {record.size} bytes"
-    elif not (record.carried or record.sequential or record.settled):
-        yield "written-in-place", f"{record.path}, {record.size} bytes"
+    else:
+        yield "written-in-place", f"{record.path}, {record.size} bytes{_outlook(record, now)}"
+
+
+def _outlook(record: FileRecord, now: FileNow) -> str:
+    """What a restore can still do with a file that is written in place and not carried."""
+    if record.digest and not record.sampled:
+        return "; appending to it does no harm"
+    if not record.times_tell or now.mtime_ns != record.mtime_ns:
+        return "; it is being written, so only `restore --files keep` would accept it"
+    return ""
 
 
 def about_changed(held: Sequence[FileRecord]) -> list[Finding]:
@@ -169,20 +182,22 @@ def about_machine(criu: Criu) -> list[Finding]:
     return [replace(one, severity=Severity.WARNING) for one in found]
 
 
-def foreseen(tree: Tree, *, goes_on: bool) -> list[Finding]:
+def foreseen(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> list[Finding]:
     """The :func:`findings` that a take would have, as far as /proc shows them. Nothing is stopped."""
     files, places, locked = list[FileRecord](), list[Place](), set[str]()
     container, facts = finding.of_pid(tree.root.pid), describe.root_facts(tree.root)
     root = ContainerRoot(tree.root.pid, container.upper) if container else root_folder(tree.root.pid)
     for member in tree.living:
         with suppress(procfs.ProcessGoneError, OSError):
-            files += _open_files(member.pid, facts.began if goes_on else math.inf, locked)
+            files += _open_files(member.pid, locked)
             folder = procfs.PROC / str(member.pid) / "cwd"
             if folder.stat().st_nlink:
                 places.append(Place(os.readlink(folder), Need.FOLDER))
     mappings = {record.path: record for record in files if record.mapped}
     files = [mappings.get(record.path, record) for record in files]
-    files = _as_carried(files, file_evidence.carried_at_stop(files, tmpfs_below(root)))
+    in_memory = tmpfs_below(root)
+    large = choice.large(files, in_memory, outputs_of(facts.stdio), ahead.budget(carry_size))
+    files = _as_carried(files, choice.small(files, in_memory) + large)
     files = _as_carried(files, file_evidence.carried_later(files))
     folders = TemporaryFolders(facts.tmpdir, root, facts.began, facts.uid, {})
     places = [*folders.find((r.path for r in files), [member.pid for member in tree.living]), *places]
@@ -202,7 +217,7 @@ def _as_carried(files: Sequence[FileRecord], chosen: Sequence[FileRecord]) -> li
     return [replace(record, carried="planned") if record.path in paths else record for record in files]
 
 
-def _open_files(pid: int, quiet_before: float, locked: set[str]) -> Iterator[FileRecord]:
+def _open_files(pid: int, locked: set[str]) -> Iterator[FileRecord]:
     """:param locked: receives the paths of those that the process has locked."""
     base = procfs.PROC / str(pid)
 
@@ -210,9 +225,7 @@ def _open_files(pid: int, quiet_before: float, locked: set[str]) -> Iterator[Fil
         if name.startswith("/") and not name.startswith(KERNEL_S_OWN) and not name.endswith(" (deleted)"):
             seen = link.stat()
             if stat.S_ISREG(seen.st_mode):
-                settled = mapped and seen.st_mtime < quiet_before
-                bare = FileRecord(0, name, flags, pos, 0, 0, mapped=mapped, settled=settled)
-                yield file_evidence.with_facts(bare, seen)
+                yield with_facts(FileRecord(0, name, flags, pos, 0, 0, mapped=mapped, settled=True), seen)
 
     for d in procfs.descriptors(pid):
         with suppress(OSError):  # closed meanwhile

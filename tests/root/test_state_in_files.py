@@ -67,7 +67,7 @@ def said(engine: Engine, line: str, times: int = 1) -> None:
 def test_a_half_written_checkpoint_never_harms_the_good_one(engine: Engine, lasting: Path, half: int) -> None:
     large, model = half > 1 << 20, lasting / "model.pt"
     start(engine, SAVER, str(half), cwd=lasting)
-    assert about(engine.take("job"), lasting) == ({"half-written"} if large else set())
+    assert about(engine.take("job", "--carry-size", "2M"), lasting) == ({"half-written"} if large else set())
     (lasting / "go-0").touch()
     said(engine, "saved 0")
     engine.stop("job")

@@ -258,7 +258,7 @@ class Begin(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., operation: _Optional[str] = ..., job: _Optional[str] = ..., repository: _Optional[str] = ..., pause_limit_seconds: _Optional[float] = ..., take: _Optional[_Union[BeginTake, _Mapping]] = ..., restore: _Optional[_Union[BeginRestore, _Mapping]] = ..., move: _Optional[_Union[BeginMove, _Mapping]] = ..., tree: _Optional[int] = ..., protocol: _Optional[int] = ..., repository_key: _Optional[bytes] = ...) -> None: ...
 
 class BeginTake(_message.Message):
-    __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only", "nccl_seconds", "shelf")
+    __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only", "nccl_seconds", "shelf", "carry_bytes")
     ROOT_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
@@ -267,6 +267,7 @@ class BeginTake(_message.Message):
     PLAN_ONLY_FIELD_NUMBER: _ClassVar[int]
     NCCL_SECONDS_FIELD_NUMBER: _ClassVar[int]
     SHELF_FIELD_NUMBER: _ClassVar[int]
+    CARRY_BYTES_FIELD_NUMBER: _ClassVar[int]
     root: int
     stop: bool
     force: bool
@@ -275,7 +276,8 @@ class BeginTake(_message.Message):
     plan_only: bool
     nccl_seconds: float
     shelf: str
-    def __init__(self, root: _Optional[int] = ..., stop: bool = ..., force: bool = ..., compression: _Optional[str] = ..., gpu: bool = ..., plan_only: bool = ..., nccl_seconds: _Optional[float] = ..., shelf: _Optional[str] = ...) -> None: ...
+    carry_bytes: int
+    def __init__(self, root: _Optional[int] = ..., stop: bool = ..., force: bool = ..., compression: _Optional[str] = ..., gpu: bool = ..., plan_only: bool = ..., nccl_seconds: _Optional[float] = ..., shelf: _Optional[str] = ..., carry_bytes: _Optional[int] = ...) -> None: ...
 
 class BeginRestore(_message.Message):
     __slots__ = ("manifest", "manifest_size", "snapshot", "incarnation", "record", "own_addresses", "peer_addresses", "endpoints", "files", "redirect_to", "plan_only", "former_addresses", "trust", "into", "whereabouts")

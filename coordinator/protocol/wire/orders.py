@@ -50,6 +50,7 @@ def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
                 stop=order.stop,
                 force=order.force,
                 compression=settings.compression.value,
+                carry_bytes=settings.carry_size,
                 gpu=order.gpu,
                 shelf=order.shelf,
                 nccl_seconds=order.nccl.total_seconds() if order.nccl else 0,

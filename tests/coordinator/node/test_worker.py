@@ -8,9 +8,11 @@ from typing import Any
 from cw_snapshot.coordinator.node.work import Work
 from cw_snapshot.coordinator.node.worker import Worker, settings_for
 from cw_snapshot.coordinator.protocol.barrier import TAKE, Member, Phase
+from cw_snapshot.coordinator.protocol.orders import TakeOrder
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors
 from cw_snapshot.coordinator.protocol.wire.frames import Frames
+from cw_snapshot.coordinator.protocol.wire.orders import to_wire
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.gpu.backend import GpuLostError
@@ -26,6 +28,12 @@ def test_the_coordinator_decides_for_all_nodes() -> None:
     assert settings_for(told, own) == decided
     older = wire.Begin(pause_limit_seconds=60, take=wire.BeginTake())
     assert settings_for(older, own) == replace(own, max_pause=minute)
+
+
+def test_the_coordinator_decides_how_much_is_carried() -> None:
+    for size in 0, 5 << 30:
+        begin = to_wire(TakeOrder("job"), Settings(carry_size=size), gpu=False)
+        assert settings_for(wire.Begin.FromString(begin.SerializeToString()), Settings()).carry_size == size
 
 
 class Unlucky(Work):

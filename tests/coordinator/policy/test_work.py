@@ -64,6 +64,7 @@ class Bench:
         assert environment["CW_SNAPSHOT_REPOSITORY"] == "/r"
         self.ran.append(tuple(words))
         self.given.append(given)
+        self.environment = environment
         self.limits.append((limit, environment.get("CW_SNAPSHOT_MAX_PAUSE")))
         return self.ends.get(words[-1], self.ends.get(words[0], Ended(0, {})))
 
@@ -87,6 +88,13 @@ def test_a_warning_of_takes_is_logged_when_it_appears(bench: Bench) -> None:
         bench.ends["take"] = Ended(0, {**TOOK, **more})
         bench.do()
         assert bench.told.count("a: warning: a database") == count
+
+
+def test_a_policy_says_how_much_its_takes_carry(bench: Bench) -> None:
+    bench.ends["take"] = Ended(0, TOOK)
+    for words, told in (({}, str(32 << 20)), ({"carry_size": "2K"}, "2048"), ({"carry_size": 0}, "0")):
+        bench.do(**words)
+        assert bench.environment.get("CW_SNAPSHOT_CARRY_SIZE") == told
 
 
 def test_a_take(bench: Bench) -> None:

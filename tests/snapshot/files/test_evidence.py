@@ -6,6 +6,7 @@ import mmap
 import os
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -19,7 +20,7 @@ from cw_snapshot.snapshot.files import evidence as file_evidence
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.build_ids import build_id
 from cw_snapshot.snapshot.files.carried import CarriedBytes
-from cw_snapshot.snapshot.files.evidence import PauseSpentError, SharedFileMissedError, StopEvidence
+from cw_snapshot.snapshot.files.evidence import PauseSpentError, StopEvidence
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore import ImageEdit, PourFile, apply
 from cw_snapshot.snapshot.files.rules import Act, FilePolicy
@@ -40,13 +41,13 @@ def tmp_path(lasting: Path) -> Path:
     return lasting
 
 
-def completed(found: StopEvidence, written: set[int]) -> list[FileRecord]:
-    return file_evidence.after_go(file_evidence.soon_after(found, ROOT, written), ROOT)
+def completed(found: StopEvidence) -> list[FileRecord]:
+    return file_evidence.after_go(file_evidence.soon_after(found, ROOT), ROOT)
 
 
 def evidence(path: Path, flags: int = 1, mapped: bool = False) -> FileRecord:
     found = file_evidence.at_stop([record(path, flags)], ROOT, {str(path)} if mapped else set())
-    return replace(completed(found, {1} if mapped else set())[0], carried="")  # as if it were larger
+    return replace(completed(found)[0], carried="")  # as if it were larger
 
 
 def nothing(_: FileRecord, target: int) -> None:
@@ -85,7 +86,7 @@ def test_holes_are_not_carried(shared_memory: Path) -> None:
     (carried,) = found.carried.values()
     assert sum(size for _, size in carried.runs()) == 4 * 4096
     assert content(carried) == shared_memory.read_bytes()
-    (seen,) = completed(found, {1})
+    (seen,) = completed(found)
     assert not seen.sampled
     assert decide_all([replace(seen, mtime_ns=1)], FilePolicy.REFUSE)[0].act is Act.USE
     with shared_memory.open("r+b") as file:
@@ -162,9 +163,9 @@ def test_a_file_that_changes_while_it_is_digested_is_not_known(tmp_path: Path) -
     path.write_bytes(os.urandom((1 << 20) + 1))
     stopped = file_evidence.at_stop([record(path)], ROOT, set())
     assert stopped.records[0].digest == "", "too large to be read during the stop"
-    assert completed(stopped, set())[0].digest
+    assert completed(stopped)[0].digest
     path.write_bytes(b"changed")
-    assert completed(stopped, set())[0].digest == ""
+    assert completed(stopped)[0].digest == ""
 
 
 def test_a_file_that_is_replaced_before_it_is_digested_is_not_known(tmp_path: Path) -> None:
@@ -174,13 +175,13 @@ def test_a_file_that_is_replaced_before_it_is_digested_is_not_known(tmp_path: Pa
     other.write_bytes(b"as it is!")
     times = path.stat().st_atime_ns, path.stat().st_mtime_ns
     other.replace(path)
-    (seen,) = completed(stopped, set())
+    (seen,) = completed(stopped)
     assert (seen.digest, seen.mtime_ns) == ("", times[1])
     (decision,) = decide_all([seen], FilePolicy.REFUSE)
     assert decision.act is Act.REFUSE
     assert "replaced or written to" in decision.why
     os.utime(path, ns=times)
-    assert completed(stopped, set())[0].digest == "", "times alone do not make it the same"
+    assert completed(stopped)[0].digest == "", "times alone do not make it the same"
 
 
 def test_a_name_that_is_not_utf_8(tmp_path: Path) -> None:
@@ -263,19 +264,13 @@ def test_times_prove_nothing_for_a_mapped_file(tmp_path: Path) -> None:
     assert decide_all([seen], FilePolicy.REFUSE)[0].act is Act.REFUSE
 
 
-def test_a_file_that_was_mapped_in_the_last_moment(tmp_path: Path) -> None:
-    on_disk = tmp_path / "mapped"
-    on_disk.write_bytes(b"x")
-    seen = file_evidence.at_stop([record(on_disk, flags=0)], ROOT, set())
-    assert completed(seen, {1})[0].digest == "", "its content can't be proved"
-    in_memory = Path(f"/dev/shm/cw-test-late-{os.getpid()}")
-    in_memory.write_bytes(b"x")
-    try:
-        seen = file_evidence.at_stop([record(in_memory, flags=0)], ROOT, set())
-        with pytest.raises(SharedFileMissedError):
-            completed(seen, {1})
-    finally:
-        in_memory.unlink()
+def test_a_temporary_file_that_is_deleted_right_after_the_pause(shared_memory: Path) -> None:
+    shared_memory.write_bytes(b"a batch")
+    with ExitStack() as holding:
+        stopped = file_evidence.at_stop([record(shared_memory, flags=0)], ROOT, set(), holding=holding)
+        shared_memory.unlink()
+        carried = file_evidence.soon_after(stopped, ROOT).carried
+    assert [content(data) for data in carried.values()] == [b"a batch"]
 
 
 def test_files_on_a_tmpfs_are_carried() -> None:

@@ -128,7 +128,24 @@ def test_a_name_that_came_after_the_look_is_found_in_the_pause(tmp_path: Path) -
     (file,) = images.load(tmp_path / "files.img", "fdinfo", "file_entry")
     assert file.reg.name == f"{tmp_path}/new\nname"
     assert images.load(tmp_path / "remap-fpath.img", "remap_file_path", "remap_file_path_entry") == []
-    assert linked_files.written(tmp_path) == {f"{tmp_path}/new\nname"}
+
+
+@pytest.mark.parametrize("mode", ["r", "a"])
+def test_a_file_that_lost_its_name_after_the_look(start: Start, tmp_path: Path, mode: str) -> None:
+    (tmp_path / "far").mkdir()
+    (tmp_path / "old").write_text("a batch")
+    os.link(tmp_path / "old", tmp_path / "far" / "x")
+    pid, seen = start(f"kept = open('old', '{mode}')"), (tmp_path / "old").stat()
+    (tmp_path / "old").unlink()
+    remapped(tmp_path, 9, f"{tmp_path}/old")
+    (tmp_path / "links").write_text(f"link 9 {seen.st_dev} {seen.st_ino} 7 {seen.st_mtime_ns}\n")
+    if mode == "a":
+        with pytest.raises(linked_files.NamelessFileError):
+            linked_files.mend(tmp_path, Path("/"), [Member(pid, pid)])
+    else:
+        linked_files.mend(tmp_path, Path("/"), [Member(pid, pid)])
+        (remap,) = images.load(tmp_path / "remap-fpath.img", "remap_file_path", "remap_file_path_entry")
+        assert (tmp_path / f"ghost-file-{remap.remap_id:x}.img").read_bytes().endswith(b"a batch")
 
 
 def test_a_copy_of_what_has_changed_does_not_count(tmp_path: Path) -> None:

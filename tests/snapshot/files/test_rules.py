@@ -97,7 +97,9 @@ def test_what_was_not_proved_is_said() -> None:
 
 def test_the_record_that_writes_leads() -> None:
     assert lead([READ, APPEND]) is APPEND
-    assert lead([APPEND, WRITE, READ]) is WRITE
+    assert lead([APPEND, WRITE]) is WRITE
+    for other in (READ, replace(WRITE, pos=7)):
+        assert lead([other, WRITE]) == replace(WRITE, flags=3)
     assert lead([READ, MAPPED]) is MAPPED
 
 
