@@ -5,6 +5,7 @@ from __future__ import annotations
 from cw_snapshot.snapshot.describe import CONTAINER_SCHEMA, SCHEMA
 from cw_snapshot.snapshot.files.changes_format import streams_of
 from cw_snapshot.snapshot.files.libraries import carried_builds
+from cw_snapshot.snapshot.libraries.take import KEY as LIBRARY_COPIES
 from cw_snapshot.snapshot.metadata_schema import fault_in
 from cw_snapshot.storage.errors import ManifestDamagedError, UnsupportedFormatError
 from cw_snapshot.storage.index import ChunkIndex
@@ -32,6 +33,7 @@ def open_tree(repository: Repository, ref: ManifestRef, *, index: ChunkIndex | N
     files = {name for name, stream in reader.streams.items() if stream.size is not None}
     carried = {file.get("carried", "") for file in reader.metadata["files"]} - {""}
     carried |= {build.stream(file) for build in carried_builds(reader.metadata) for file in build.sizes}
+    carried |= set(reader.metadata.get(LIBRARY_COPIES, {}).values())
     if absent := sorted((carried | streams_of(reader.metadata)) - files):
         raise ManifestDamagedError(name=name, what=f"the stream {absent[0]} of a file is missing")
     return reader

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from cw_snapshot.coordinator.ownership import check_file
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL
+from cw_snapshot.snapshot.libraries.choice import BUDGET
 from cw_snapshot.storage.compression import Compression
 from cw_snapshot.storage.given_path import given_path
 
@@ -188,6 +189,8 @@ class Settings:
     """A take's buffer limit in bytes; None for a quarter of the available memory."""
     compression: Compression = Compression.AUTO
     """How hard a take tries to store less."""
+    library_copies: int = BUDGET
+    """Bytes of mapped libraries that a snapshot has copies of, on each node."""
     cache_size: int = 0
     """Bytes that an agent may keep of the newest snapshots; 0 for no cache."""
     cache_dir: Path | None = None
@@ -284,6 +287,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "threads": partial(_parse_number, _MOST_THREADS),
     "limit_memory": parse_size,
     "compression": _parse_compression,
+    "library_copies": parse_size,
     "cache_size": parse_size,
     "cache_dir": _optional_path,
     "trust": _parse_switch,

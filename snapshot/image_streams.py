@@ -6,16 +6,17 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from cw_snapshot.snapshot.files.carried import CarriedBytes
+from cw_snapshot.snapshot.libraries.take import LibraryBytes
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory.shadow_pages import Stream
 from cw_snapshot.snapshot.memory.spool import FileBytes
 
 
-def image_streams(folder: Path, carried: Mapping[str, CarriedBytes]) -> list[Stream]:
+def image_streams(folder: Path, carried: Mapping[str, CarriedBytes | LibraryBytes]) -> list[Stream]:
     """Streams of what is in criu's image folder, and of `carried` files by their names."""
     files = {f"image/{path.name}": path for path in sorted(folder.glob("*.img"))}
     families = sorted((folder / family_images.FOLDER).glob("*.img"))
     files |= {f"{family_images.FOLDER}/{path.name}": path for path in families}
-    sources: dict[str, FileBytes | CarriedBytes] = {name: FileBytes(path) for name, path in files.items()}
-    sources |= carried
+    sources: dict[str, FileBytes | CarriedBytes | LibraryBytes]
+    sources = {**{name: FileBytes(path) for name, path in files.items()}, **carried}
     return [Stream(name, source, "meta", source.size) for name, source in sources.items()]

@@ -107,6 +107,7 @@ _TREE: Shape = {
     "locked_files?": [_text],
     "directories": [_path],
     "places?": [_PLACE],
+    "library_copies?": {"*": _text},
     "sockets": [{"kind": _text, "state": _text, "local": _text, "remote": _text}],
     "node_needs?": {
         "locks?": [_LOCK],

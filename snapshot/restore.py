@@ -48,6 +48,7 @@ from cw_snapshot.snapshot.launch import (
     stopped_tree,
     wait_gone,
 )
+from cw_snapshot.snapshot.libraries.restore import OldLibraries, missed_updates
 from cw_snapshot.snapshot.memory import windows
 from cw_snapshot.snapshot.memory.family_staging import StagedFamily
 from cw_snapshot.snapshot.memory.pages import ProcessSink
@@ -119,6 +120,7 @@ class NodeRestore:
     ) -> None:
         self._builds = builds
         self._landing = landing_of(metadata, into)
+        self._old = OldLibraries(status.parent)
         self._describe(metadata)
         self._table = table
         self._until = until
@@ -151,7 +153,7 @@ class NodeRestore:
 
     def _describe(self, metadata: Mapping[str, Any]) -> None:
         self._metadata = metadata
-        self._files = RestoredFiles(metadata, self._landing.root, self._builds)
+        self._files = RestoredFiles(metadata, self._landing.root, self._builds, self._old)
 
     @property
     def images(self) -> Path:
@@ -342,6 +344,7 @@ class NodeRestore:
             self.unlock()
         self._session.answer(True)
         self._session.finish(self._limits.go)
+        self.notes += missed_updates(self._files.decisions)
         return stopped_tree(self.launched, self.images, self._limits.go)
 
     def hand_over(self) -> None:

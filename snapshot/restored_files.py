@@ -22,6 +22,7 @@ from cw_snapshot.snapshot.files.use import locks
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root, as_its_user, as_ourselves
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
+from cw_snapshot.snapshot.libraries.restore import OldLibraries
 
 
 class RestoredFiles:
@@ -29,9 +30,13 @@ class RestoredFiles:
 
     :param root: the root folder that the job will have.
     :param builds: the registry of standby folders, as for :meth:`.files.builds.Builds.offer`.
+    :param old: the copies of libraries, which a move keeps from one skeleton to the next.
     """
 
-    def __init__(self, metadata: Mapping[str, Any], root: Root = ROOT, builds: Path | None = None) -> None:
+    def __init__(
+        self, metadata: Mapping[str, Any], root: Root, builds: Path | None, old: OldLibraries
+    ) -> None:
+        self._old = old
         self._root = root
         self._metadata = metadata
         self._redirect_to: Path | None = None
@@ -39,6 +44,7 @@ class RestoredFiles:
         self._stand_ins: list[Path] = []
         self._changes: RestoredChanges | None = None
         self.records = [FileRecord.from_json(record) for record in metadata["files"]]
+        old.learn(metadata, self.records)
         self.places = place_evidence.of_metadata(metadata)
         self._moved: dict[str, str] = {}
         self._libraries: RestoredLibraries | None = None
@@ -69,6 +75,8 @@ class RestoredFiles:
             root=self._root,
             locked=self._metadata.get(locks.KEY),
         )
+        if self._root == ROOT:
+            self.decisions = self._old.amend(self.decisions)
         self.place_decisions = place_restore.decide_all(self.places, self._root)
         decisions = [*self.decisions, *self.place_decisions]
         refuse_if_needed(decisions)
@@ -81,7 +89,7 @@ class RestoredFiles:
 
     def locked(self, held: Iterable[held_locks.Lock]) -> list[Finding]:
         """Refusals about the job's locks that others have. Nobody has one on a copy in another folder."""
-        copied = {d.record.path for d in self.decisions if d.act is Act.REDIRECT}
+        copied = {d.record.path for d in self.decisions if d.act in (Act.REDIRECT, Act.OLD_COPY)}
         return list(held_locks.findings((lock for lock in held if lock.path not in copied), self._root))
 
     def prepare(
@@ -113,6 +121,7 @@ class RestoredFiles:
         self._ghosts = ghosts.names(images, root)
         ghosts.remove(self._ghosts, root)  # left by a killed restore
         edit_images(images, edits | as_its_user(root, change))
+        self._old.supply(self.decisions, pour, images)
         notes += mended_images.before_restore(images, root)
         self._stand_ins = watches.stand_ins(images, root)
         place_restore.forget_modes(images)
@@ -126,6 +135,7 @@ class RestoredFiles:
     def abort(self) -> None:
         """Clean up after a failure, when criu is gone."""
         ghosts.remove([*self._ghosts, *self._stand_ins], self._root)
+        self._old.remove()
         if self._changes:
             self._changes.undo()
 

@@ -38,6 +38,7 @@ from cw_snapshot.snapshot.image_streams import image_streams
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.libraries.choice import BUDGET
 from cw_snapshot.snapshot.memory import vm_flags
 from cw_snapshot.snapshot.memory.journal import Fault, Journal, PluginStats, State
 from cw_snapshot.snapshot.memory.shadow_pages import ShadowPages, Stream
@@ -67,6 +68,7 @@ class NodeTake:
     :param fault: test switch for the shadow maker.
     :param alone: the tree is the whole job.
     :param carry_size: see :class:`TakenFiles`.
+    :param library_bytes: the budget for copies of mapped libraries.
     """
 
     _drain_for = "take"
@@ -83,8 +85,10 @@ class NodeTake:
         fault: Fault | None = None,
         alone: bool = True,
         carry_size: int | None = None,
+        library_bytes: int = BUDGET,
     ) -> None:
         self.tree = tree
+        self._library_bytes = library_bytes
         self._criu = criu
         self._name = name
         self._limits = limits
@@ -315,11 +319,12 @@ class NodeTake:
             )
         unread = None if self._pages else self._keep()
         carried = self._files.carry(self._images, self._root_facts, self.tree)
+        libraries = self._files.copy_libraries(self._images, self.tree.living, self._library_bytes)
         pages = unread.streams(self._memory, self._images, self._shrinking) if unread else []
         skeleton.enter_anew(self._images, self._journal.entered_anew())
         self.notes += mended_images.at_leisure(self._images)
         moved.settle(self._images, self.tree.root.pid)
-        return pages + image_streams(self._images, carried)
+        return pages + image_streams(self._images, {**carried, **libraries})
 
     def lost_to(self, error: Exception) -> CwError | None:
         """What destroyed a shadow, if that may explain an error after `go`; else None."""

@@ -25,7 +25,9 @@ from cw_snapshot.snapshot.files.written.ahead import LargeFiles
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
-from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.libraries.restore import lacks_folder
+from cw_snapshot.snapshot.libraries.take import LibraryBytes, TakenLibraries
 from cw_snapshot.snapshot.preflight import restorability
 
 
@@ -46,6 +48,7 @@ class TakenFiles:
         self._evidence = file_evidence.StopEvidence([], {})
         self._findings: list[Finding] = []
         self._libraries: dict[str, Any] = {}
+        self._copies = TakenLibraries()
         self._changes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
         self._held: list[file_records.FileRecord] = []
         """The job's files that come with the container's changes, and need no other evidence."""
@@ -111,11 +114,19 @@ class TakenFiles:
         self._libraries, ours = libraries.take(self._evidence.records, self._root)
         return self._evidence.carried | ours | self._changes.streams([r.path for r in self._held])
 
+    def copy_libraries(self, images: Path, members: Iterable[Member], budget: int) -> dict[str, LibraryBytes]:
+        """The mapped libraries to store, by stream name. Read them before :meth:`complete`."""
+        if isinstance(self._root, ContainerRoot):
+            return {}
+        return self._copies.open(images, members, self._evidence.records, budget)
+
     def complete(self, job: RootFacts) -> list[Finding]:
         """Finish :attr:`records`. Returns what would prevent a restore."""
         self.records = file_evidence.after_go(self._evidence, self._root)
+        copied = self._copies.copied
+        needed = [r for r in self.records if r.path not in copied or lacks_folder(r, self._root)]
         found = restorability.findings(
-            self.records, self.places, self._root, job, self._locked, goes_on=self._goes_on
+            needed, self.places, self._root, job, self._locked, goes_on=self._goes_on
         )
         if self._changes:
             self.records += self._held
@@ -134,11 +145,14 @@ class TakenFiles:
 
     def metadata(self) -> dict[str, Any]:
         """Additions to the tree's metadata."""
-        return self._changes.metadata(r.path for r in self._held) | self._libraries if self._changes else {}
+        if self._changes:
+            return self._changes.metadata(r.path for r in self._held) | self._libraries
+        return self._copies.metadata()
 
     def close(self) -> None:
         """End any work in the background."""
         self._holding.close()
+        self._copies.close()
         if self._changes:
             self._changes.close()
 

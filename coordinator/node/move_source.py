@@ -51,6 +51,7 @@ class SourceWork(MoveWork):
             limits=deadlines.take_limits(size, place.settings.pause_limit, stop=False),
             guard_log=place.guard_log,
             log_level=place.settings.criu_log_level,
+            library_bytes=place.settings.library_copies,
         )
         self._link = PageSender(order.link_host, order.link_key)
 

@@ -130,7 +130,8 @@ class RestoreWork(Work):
         order, new = self._order, self._order.addresses
         reader = open_tree(self._place.repository(), order.manifest)
         if order.plan_only:
-            log, status = Path(self._record.get("log", os.devnull)), Path(os.devnull)
+            log = Path(self._record.get("log", os.devnull))
+            status = self._store.folder(order.job) / str(order.incarnation) / "status.json"
         else:
             recover_dead_operations()
             wait_for_remains(self._store, order.job)

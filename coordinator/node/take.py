@@ -93,7 +93,7 @@ class TakeWork(Work):
         begun, order, report = time.monotonic(), self._order, self.report
         tree = trees.find(self._root)
         self._root_start = procfs.read_stat(self._root).starttime
-        facts = job_facts.read(tree)
+        facts = job_facts.read(tree, self._settings.library_copies)
         limits = deadlines.take_limits(
             JobSize(facts.processes, facts.private_bytes, facts.connections),
             self._settings.pause_limit,
@@ -110,6 +110,7 @@ class TakeWork(Work):
             fault=order.fault,
             alone=self._place.confer is None,
             carry_size=self._settings.carry_size,
+            library_bytes=self._settings.library_copies,
         )
         findings = self._judge(node.preflight(facts))
         if self._settings.trusts(node.container):

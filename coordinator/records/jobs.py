@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
@@ -15,6 +16,7 @@ from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError
 from cw_snapshot.coordinator.records.presence import RUNNING_LOCK, lives, lives_out_of_sight, space_of
 from cw_snapshot.coordinator.state import make_private, read_json, read_record, write_json
 from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot.files.records import OLD_COPIES
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import Launched, host_pid
 
@@ -247,6 +249,8 @@ class JobStore:
         :raises JobRunsError: it is running.
         """
         self.refuse_if_running(job)
+        for copies in self.folder(job).glob(f"*/{OLD_COPIES}"):  # snapshots have their own
+            shutil.rmtree(copies, ignore_errors=True)
         incarnation = self.free_incarnation(job, least)
         return incarnation, make_private(self.folder(job) / str(incarnation))
 

@@ -20,6 +20,8 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, supported_categories
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, Descriptor, Mapping, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree, TreeGoneError, find
+from cw_snapshot.snapshot.libraries.choice import BUDGET
+from cw_snapshot.snapshot.libraries.take import foreseen
 from cw_snapshot.snapshot.network.socket_peers import tcp_connections
 
 HUGE_BYTES = PAGE_SIZE * (PAGE_SIZE // 8)
@@ -55,10 +57,14 @@ class _Sums:
     shared: dict[Identity, int] = field(default_factory=dict)
     carried: dict[Identity, int] = field(default_factory=dict)
     anonymous: dict[int, list[Mapping]] = field(default_factory=dict)
+    mapped: dict[int, list[Mapping]] = field(default_factory=dict)
 
 
-def read(tree: Tree) -> JobFacts:
-    """Inspect a running tree. Processes that exit meanwhile are left out."""
+def read(tree: Tree, library_bytes: int = BUDGET) -> JobFacts:
+    """Inspect a running tree. Processes that exit meanwhile are left out.
+
+    :param library_bytes: the budget for copies of mapped libraries.
+    """
     sums = _Sums()
     begun, cpu = time.monotonic(), _cpu_seconds(tree)
     for member in tree.living:
@@ -68,6 +74,7 @@ def read(tree: Tree) -> JobFacts:
         connections = sum(1 for c in tcp_connections(tree.root.pid) if c.inode in sums.sockets)
     except ProcessGoneError:
         connections = 0
+    libraries = foreseen(sums.mapped, library_bytes)
     # CPU time is counted in 10 ms ticks, so a shorter interval says nothing.
     time.sleep(max(0.0, begun + _BUSY_SECONDS - time.monotonic()))
     passed = time.monotonic() - begun
@@ -82,6 +89,7 @@ def read(tree: Tree) -> JobFacts:
         private_bytes=round(sums.private_bytes * _unique_share(sums)),
         shared_bytes=sum(size for identity, size in sums.shared.items() if identity not in sums.carried),
         carried_bytes=sum(sums.carried.values()) + sums.hugetlb_bytes,
+        library_bytes=sum(library.size for library in libraries),
         reserved_bytes=sums.reserved_bytes,
         page_table_bytes=sums.page_table_bytes,
         busy=min(1.0, max(0.0, (_cpu_seconds(tree) - cpu) / (passed * len(os.sched_getaffinity(0))))),
@@ -130,7 +138,7 @@ def _add(sums: _Sums, pid: int) -> None:
     hugetlb = sum(m.size for m in mappings if m.private and m.name.startswith("/anon_hugepage"))
     sums.hugetlb_bytes += min(hugetlb, _bytes(status, "HugetlbPages"))
     sums.sockets |= {int(d.target[8:-1]) for d in descriptors if d.target.startswith("socket:[")}
-    sums.anonymous[pid] = anonymous
+    sums.anonymous[pid], sums.mapped[pid] = anonymous, mappings
     sums.forks.append(fork)
     sums.processes += 1
     sums.threads += int(status.get("Threads", "1"))

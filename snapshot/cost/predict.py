@@ -127,6 +127,8 @@ class JobFacts:
     too, which a fork does not copy (mm/memory.c, vma_needs_copy) or that are empty."""
     read_in_pause_bytes: int = 0
     """Pages that are stored before the job resumes, because their shadows might outgrow a limit."""
+    library_bytes: int = 0
+    """Mapped libraries, which are copied after the pause."""
 
     @property
     def small_pages(self) -> int:
@@ -209,7 +211,7 @@ class Prediction:
     @property
     def read_bytes(self) -> int:
         """What is read and hashed."""
-        return self.extra_memory_bytes + self.copied_bytes
+        return self.extra_memory_bytes + self.copied_bytes + self.facts.library_bytes
 
     @property
     def copied_bytes(self) -> int:
@@ -300,5 +302,5 @@ def predict(facts: JobFacts, pace: Pace, rates: Rates, spent_seconds: float = 0.
     parts = replace(parts, gpus=gpus, nccl=rates.nccl_seconds, pages=pages)
     work = spent_seconds + _BEFORE_AND_AFTER_SECONDS + _BEFORE_AND_AFTER_OF_PROCESS * facts.processes
     read = facts.private_bytes + facts.gpu_bytes + facts.shared_bytes + facts.carried_bytes
-    durable = work + parts.total - pages + read / rates.bytes_per_second
+    durable = work + parts.total - pages + (read + facts.library_bytes) / rates.bytes_per_second
     return Prediction(facts, pace, rates, parts, durable)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,8 @@ from cw_snapshot.snapshot.files.restore import ImageEdit, edit_images
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.libraries.restore import origin
+from cw_snapshot.snapshot.libraries.take import KEY
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.network import lock as network_lock
 from cw_snapshot.snapshot.skeleton import (
@@ -47,7 +50,12 @@ class PlainRestore:
     def __init__(self, folder: Path, metadata: Mapping[str, Any]) -> None:
         self._folder = folder
         self._metadata = metadata
-        self._files = [FileRecord.from_json(record) for record in metadata["files"]]
+        files, copies = [FileRecord.from_json(record) for record in metadata["files"]], metadata.get(KEY, {})
+        self._old = [
+            replace(f, carried=copies[f.path]) for f in files if f.path in copies and origin(f) != f.path
+        ]
+        """The libraries that an earlier restore gave to the job. No machine has them."""
+        self._files = [f for f in files if f.id not in {old.id for old in self._old}]
 
     def file_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
         """Sinks for criu's images and the files that are carried; `streams` gives the sizes of all that have
@@ -64,7 +72,8 @@ class PlainRestore:
                 why="criu would lose the SVE registers that its threads were using",
                 advice="restore it with `cw-snapshot restore`",
             )
-        places = {f.carried: self._folder / CARRIED / carried_name(f) for f in self._files if f.carried}
+        carried = (f for f in (*self._files, *self._old) if f.carried)
+        places = {f.carried: self._folder / CARRIED / carried_name(f) for f in carried}
         for name in streams:
             kind, _, file_name = name.partition("/")
             if kind == "image":
@@ -94,6 +103,7 @@ class PlainRestore:
             )
         grows = {f.path for f in leading(self._files) if f.writable and f.append}
         edit_images(folder, {f.id: ImageEdit(any_size=True) for f in self._files if f.path in grows})
+        self._point_at_old_libraries()
         mended_images.before_export(folder)
         forget_death_signal(folder)
         come_back_running(folder, metadata["stopped_before"])
@@ -111,6 +121,15 @@ class PlainRestore:
         )
         _write(folder / "RESTORE.md", page(tree), 0o600)
         _write(folder / "restore.sh", script(tree), 0o700)
+
+    def _point_at_old_libraries(self) -> None:
+        """The folder may be moved, but it is where criu works, which is pid 1 for the job."""
+        edits = {}
+        for record in self._old:
+            copy = f"{CARRIED}/{carried_name(record)}"
+            (self._folder / copy).chmod(record.mode & 0o555)
+            edits[record.id] = ImageEdit(name=f"/proc/1/cwd/{copy}", any_size=True)
+        edit_images(self._folder, edits)
 
 
 def _write(path: Path, data: bytes, mode: int) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 import struct
 from collections.abc import Iterable, Sequence
@@ -16,6 +17,9 @@ VOLATILE = ("/tmp", "/run", "/dev/shm")
 """The contents of these folders are gone after a reboot, and missing on every other node."""
 KERNEL_S_OWN = ("/proc/", "/sys/")
 """The kernel generates these files when they are read; criu restores them itself."""
+OLD_COPIES = "old-libraries"
+"""The folder of an incarnation that has its copies of updated libraries; see :mod:`..libraries`."""
+OLD_COPY = re.compile(rf"(?P<folder>.*?/{OLD_COPIES})/\d+(?P<origin>/.+)", re.DOTALL)
 _OUR_PARTS = (
     "cw-ranks",
     "libcwnccl.so",
@@ -159,8 +163,8 @@ def under(root: Path, path: str) -> Path:
 
 
 def is_volatile(path: str) -> bool:
-    """Whether it is below one of :data:`VOLATILE`."""
-    return any(path.startswith(f"{top}/") for top in VOLATILE)
+    """Whether it is below one of :data:`VOLATILE`, and must be recreated there."""
+    return any(path.startswith(f"{top}/") for top in VOLATILE) and not OLD_COPY.fullmatch(path)
 
 
 def by_path(found: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:

@@ -62,7 +62,7 @@ def apply(
     ours: dict[str, Path] = {}
     for decision in decisions:
         record = decision.record
-        if decision.act is Act.USE:
+        if decision.act in (Act.USE, Act.OLD_COPY):
             continue
         moved = redirected(record, redirect_to) if decision.act is Act.REDIRECT and redirect_to else None
         if decision.act is Act.REDIRECT and record.our_launcher and own is not None:
@@ -99,13 +99,13 @@ def _change(decision: Decision, path: Path, pour: PourFile, tag: str, root: Root
             )
         case Act.CREATE_EMPTY | Act.KEEP if decision.creates:
             with suppress(FileExistsError):  # another tree of the job shares it
-                _create(root, path, replace(record, mtime_ns=0), lambda _: None)
+                create(root, path, replace(record, mtime_ns=0), lambda _: None)
             yield f"created {path}"
         case Act.REWIND:
             saved = _unused(path, f".cw-tail-{tag}", root)
             with _regular(root, record.path, record, decision.inode) as file:
                 private = replace(record, mode=0o600, mtime_ns=0)
-                _create(root, saved, private, partial(_copy, file, record.size, file.stat.st_size))
+                create(root, saved, private, partial(_copy, file, record.size, file.stat.st_size))
                 os.truncate(file.path, record.size)
             yield f"cut {path} back to {record.size} bytes, the tail is in {saved}"
         case Act.REWRITE:
@@ -114,7 +114,7 @@ def _change(decision: Decision, path: Path, pour: PourFile, tag: str, root: Root
             _create_as_it_was(root, path, record, fill, aside=saved.name)
             yield f"rewrote {path}, its former content is in {saved}"
         case Act.REDIRECT:
-            _create(root, path, record, fill)
+            create(root, path, record, fill)
             yield f"redirected {record.path} to {path}"
     if decision.unproven:
         yield f"{record.path}: its first {record.size} bytes could not be fully compared with the snapshot"
@@ -160,14 +160,14 @@ def _copy(file: Held, start: int, end: int, target: int) -> None:
 
 def _create_as_it_was(root: Root, path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
     try:
-        _create(root, path, record, fill, aside)
+        create(root, path, record, fill, aside)
     except FileExistsError:
         with _regular(root, str(path), record) as file:  # another tree of the job may have made it just now
             if not record.append and (file.stat.st_size != record.size or not same_prefix(record, file)):
                 raise
 
 
-def _create(root: Root, path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
+def create(root: Root, path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
     """Make a file with the owner, mode and time of a record.
 
     :param aside: the name for the file that is there now; without one, FileExistsError.

@@ -54,6 +54,8 @@ class Act(Enum):
     """Replaced by a new file with the bytes in the snapshot; the current one is renamed."""
     KEEP = "keep"
     REDIRECT = "redirect"
+    OLD_COPY = "old-copy"
+    """A library is mapped from the snapshot's copy, in a folder of ours."""
     REFUSE = "refuse"
 
 

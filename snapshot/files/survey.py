@@ -57,7 +57,7 @@ def _observe(record: FileRecord, root: Root) -> FileNow:
             return replace(_found(record, file), inode=file.stat.st_ino)
     except FileNotFoundError:
         return FileNow(
-            False, renamed_to=_renamed_to(record, root), folder_gone=_folder_gone(record.path, root)
+            False, renamed_to=_renamed_to(record, root), folder_gone=folder_gone(record.path, root)
         )
     except OSError as error:
         return FileNow(False, obstacle=f"it can't be opened: {error.strerror}")
@@ -122,7 +122,8 @@ def _renamed_to(record: FileRecord, root: Root) -> str:
     return ""
 
 
-def _folder_gone(path: str, root: Root) -> bool:
+def folder_gone(path: str, root: Root) -> bool:
+    """Whether a file's folder is missing, and was not a temporary one."""
     nearest = next((folder for folder in Path(path).parents if _leads_somewhere(folder, root)), ROOT)
     return nearest != Path(path).parent and not is_volatile(path) and not on_tmpfs(nearest, root)
 

@@ -57,7 +57,8 @@ class _Rebuild(NodeRestore):
         """Store a skeleton and decide about its files, instead of :meth:`plan`."""
         cargo.write_images(self.images)
         files.carried |= cargo.carried
-        self._files.decisions = files.decide(self._files.records, self._metadata, running=running)
+        decisions = files.decide(self._files.records, self._metadata, running=running)
+        self._files.decisions = self._old.amend(decisions)
         self._files.place_decisions = place_restore.decide_all(self._files.places)
         refuse_if_needed([*self._files.decisions, *self._files.place_decisions])
         new = [d.record for d in self._files.decisions if d.creates and not d.record.our_launcher]
@@ -67,6 +68,7 @@ class _Rebuild(NodeRestore):
             needed = needs.imaged(self.images)
             if lacking := [*node.findings(needed, ROOT), *self._files.locked(needed.locks)]:
                 raise RestoreRefusedError(evidence=[str(finding) for finding in together(lacking)])
+            self._old.supply(self._files.decisions, files.pour, self.images)  # ahead of the pause
 
     def make_room(self, files: ArrivingFiles, record: Callable[[Parked], None]) -> None:
         """:meth:`prepare`, with a way back."""

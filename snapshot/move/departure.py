@@ -21,6 +21,7 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.libraries.choice import BUDGET
 from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
 from cw_snapshot.snapshot.memory.shadows import ShadowDiedError
 from cw_snapshot.snapshot.memory.vm_flags import MappingChangedError
@@ -88,10 +89,18 @@ class Departure:
         limits: Limits,
         guard_log: Path = Path(os.devnull),
         log_level: int = LOG_LEVEL,
+        library_bytes: int = BUDGET,
     ) -> None:
         self._criu = criu
+        self._library_bytes = library_bytes
         self._first = FirstDump(
-            tree, criu=criu, name=f"{name}-ahead", limits=limits, guard_log=guard_log, log_level=log_level
+            tree,
+            criu=criu,
+            name=f"{name}-ahead",
+            limits=limits,
+            guard_log=guard_log,
+            log_level=log_level,
+            library_bytes=library_bytes,
         )
         # criu must not let go by itself while we may still read pages.
         held = replace(limits, hold=(limits.pause or limits.hold) + 2 * limits.give_up)
@@ -130,7 +139,7 @@ class Departure:
 
     def outline(self) -> dict[str, Any]:
         """What the tree needs of a destination, as JSON."""
-        return outlines.draw(self._tree_now(), self._criu)
+        return outlines.draw(self._tree_now(), self._criu, self._library_bytes)
 
     def sample_changes(self, window: timedelta) -> int:
         """Estimate the bytes that change in this time, without stopping the job."""

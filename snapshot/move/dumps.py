@@ -72,15 +72,16 @@ class FirstDump(_Dump):
         """The skeleton by which the destination checks files and lays out memory. It is never restored."""
         assert self._root_facts is not None
         carried = self._files.carry(self._images, self._root_facts, self.tree)
+        libraries = self._files.copy_libraries(self._images, self.tree.living, self._library_bytes)
+        copies = {name: library.in_memory() for name, library in libraries.items()}
         self._files.complete(self._root_facts)
         # The last dump numbers its streams anew.
         self.records = [replace(r, carried=r.carried and f"first/{r.carried}") for r in self._files.records]
         needed = {
             name: data for name, data in read_images(self._images).items() if not name.startswith("pages-")
         }
-        return Cargo(
-            self._describe(self.records), needed, {f"first/{name}": data for name, data in carried.items()}
-        )
+        copies |= {f"first/{name}": data for name, data in carried.items()}
+        return Cargo(self._describe(self.records) | self._files.metadata(), needed, copies)
 
 
 class LastDump(_Dump):

@@ -18,6 +18,7 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups, procfs, tcp_diag
 from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts, gather
 from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.libraries.take import foreseen
 from cw_snapshot.snapshot.move.files import may_be_shared
 from cw_snapshot.snapshot.network import listening, moved
 from cw_snapshot.snapshot.network.addresses import AddressMap
@@ -29,12 +30,18 @@ _INSTEAD = "use `take --stop`, then `restore --nodes`"
 _CONNECTED = {*tcp_diag.RECEIVING, *tcp_diag.DELIVERING, tcp_diag.State.CLOSE_WAIT}
 
 
-def draw(tree: Tree, criu: Criu) -> dict[str, Any]:
-    """The outline of a tree, from /proc alone."""
+def draw(tree: Tree, criu: Criu, library_bytes: int) -> dict[str, Any]:
+    """The outline of a tree, from /proc alone.
+
+    :param library_bytes: the budget for copies of mapped libraries.
+    """
     with network_of(tree.root.pid):  # of a connection that is made while we look, we might see one end only
         earlier = {(one.local_port, one.remote_port) for one in tcp_diag.sockets(*_CONNECTED)}
     facts, job = gather(tree), job_facts.read(tree)
     mapped = {m.name for one in facts for m in one.mappings if m.private and _stays_behind(m.name)}
+    copies = foreseen({one.member.pid: one.mappings for one in facts}, library_bytes)
+    folders = {str(Path(c.path).parent) for c in copies if c.path in mapped and not c.old_copy}
+    mapped = (mapped - {c.path for c in copies}) | folders
     sockets = live_sockets(tree.root.pid, {d.target for one in facts for d in one.descriptors})
     sockets = [
         s for s in sockets if s["kind"] != "tcp" or not s["remote"] or moved.flow_of(s)[2::2] in earlier

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import json
-import shutil
 import signal
 import socket
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import pytest
 
@@ -112,13 +110,13 @@ def test_the_slower_of_two_machines_leaves_the_job_alone(engine, make_lab):
 
 def test_a_failed_recovery_is_still_due_when_the_cut_heals(engine, make_lab):
     cluster = Cluster(engine, make_lab(nodes=3, nics=1), ())
-    program = Path(shutil.copy("/bin/sleep", engine.folder))
-    taken(cluster, script=f"exec {program} 1000")
+    (data := engine.folder / "data").write_text("one")
+    taken(cluster, script=f"exec sleep 1000 3<{data}")
     cluster.lab.isolate("n2")
-    aside = program.rename(engine.folder / "aside")
-    program.write_text("another")
+    aside = data.rename(engine.folder / "aside")
+    data.write_text("another")
     assert engine.run("recover", "train", "--assume-dead", "n2", "--json").json["code"] == "files-differ"
-    aside.rename(program)
+    aside.rename(data)
     cluster.lab.revive("n2")
     assert places(recover(cluster)) == ["n1", "n2"]
 

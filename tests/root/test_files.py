@@ -159,7 +159,8 @@ def test_a_missing_folder_is_a_refusal(engine: Engine, lasting: Path) -> None:
     assert any(str(home) in line for line in done.json["evidence"])
 
 
-def test_another_build_of_a_library_is_a_refusal(engine: Engine, tmp_path: Path) -> None:
+def test_another_build_of_a_library_without_a_copy_is_a_refusal(engine: Engine, tmp_path: Path) -> None:
+    engine.environment["CW_SNAPSHOT_LIBRARY_COPIES"] = "0"
     source, library = tmp_path / "x.c", tmp_path / "libx.so"
 
     def build(text: str) -> None:
@@ -275,6 +276,7 @@ def test_no_file_is_cut_for_a_snapshot_that_is_not_whole(engine: Engine) -> None
 
 
 def test_a_failed_restore_tells_what_it_has_changed(engine: Engine) -> None:
+    engine.environment["CW_SNAPSHOT_LIBRARY_COPIES"] = "0"  # they would make the largest pack
     out, _ = taken_and_stopped(engine)
     before = out.read_bytes()
     pack = max(packs(engine), key=lambda p: p.stat().st_size)  # the one with the memory

@@ -27,6 +27,7 @@ while True: time.sleep(1)
 
 
 def taken(engine: Engine) -> str:
+    engine.environment["CW_SNAPSHOT_LIBRARY_COPIES"] = "0"  # so that a restore reads every chunk
     engine.counter()
     snapshot: str = engine.take("counter")["snapshot"]
     engine.stop("counter")
