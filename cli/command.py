@@ -133,17 +133,6 @@ def warn_of_conditions(repository: Repository) -> None:
         )
 
 
-def warn_of_secrets(context: Context, repository: Repository) -> None:
-    """Warn that a repository is not encrypted, once per repository and machine."""
-    from cw_snapshot.coordinator.opening import is_new_here
-
-    if not repository.sealer.encrypts and is_new_here(repository, context.settings.state_dir):
-        note(
-            "warning: memory images hold secrets, and this repository is not encrypted: its readers "
-            "can see the memory of the jobs in it. `repo init --encrypt` makes an encrypted one"
-        )
-
-
 def _printable_lines(text: str) -> str:
     return "\n".join(map(printable, text.split("\n")))
 

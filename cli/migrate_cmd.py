@@ -11,7 +11,7 @@ from cw_snapshot.cli.nodes_option import NodeNames
 from cw_snapshot.cli.progress import Display
 from cw_snapshot.cli.tables import printable, size_text
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.snapshot.findings import refusals, together
+from cw_snapshot.snapshot.findings import label, refusals, together
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.lead.move_plan import MoveReport
@@ -116,7 +116,7 @@ def migrate_command(
     if not force and plan and (bad := refusals(report.findings)):
         raise MoveRefusedError(bad)
     for finding in together(report.findings):
-        note(printable(f"warning: {finding}"))
+        note(printable(f"{label(finding)}: {finding}"))
     for line in report.notes:
         note(printable(f"note: {line}"))
     if plan:

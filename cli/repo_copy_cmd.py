@@ -15,7 +15,6 @@ from cw_snapshot.cli.command import (
     note,
     settings_options,
     warn_of_conditions,
-    warn_of_secrets,
 )
 from cw_snapshot.cli.given_path import GivenPath
 from cw_snapshot.cli.passphrases import ask_passphrase, can_ask
@@ -141,7 +140,11 @@ def copy_command(
     source = context.repository()
     target = _open_target(to, to_passphrase_file, to_key_file)
     warn_of_conditions(target)
-    warn_of_secrets(context, target)
+    if source.sealer.encrypts and not target.sealer.encrypts:
+        note(
+            "warning: the target is not encrypted: its readers can see the memory of the copied jobs. "
+            "`repo init --encrypt` creates an encrypted one"
+        )
     refs = chosen(source, snapshots, job, every)
     outcomes: list[_Outcome] = []
     with Display() as display:

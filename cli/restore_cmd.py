@@ -17,7 +17,7 @@ from cw_snapshot.cli.tables import printable, size_text
 from cw_snapshot.coordinator.records import start_findings
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.files.rules import FilePolicy
-from cw_snapshot.snapshot.findings import Finding, together
+from cw_snapshot.snapshot.findings import Finding, label, together
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.lead.reports import RestoreReport
@@ -84,7 +84,7 @@ def print_decisions(facts: Mapping[str, Any], indent: str = "  ") -> None:
         uids = ", ".join(map(str, facts["uids"]))
         click.echo(f"{indent}{'owner':<12} uid {facts['owner']}; processes run as uid {uids}")
     for finding in together(map(Finding.from_json, facts["findings"])):
-        click.echo(printable(f"{indent}warning: {finding}"))
+        click.echo(printable(f"{indent}{label(finding)}: {finding}"))
     for file in facts["files"]:
         why = f" ({file['why']})" if file["why"] else ""
         made = f", owner {file['uid']}:{file['gid']}, mode {file['mode']}" if "mode" in file else ""

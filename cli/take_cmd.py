@@ -14,14 +14,13 @@ from cw_snapshot.cli.command import (
     note,
     settings_options,
     warn_of_conditions,
-    warn_of_secrets,
 )
 from cw_snapshot.cli.notice_options import notice_of, notice_options
 from cw_snapshot.cli.progress import Display
 from cw_snapshot.cli.take_report import print_plan, print_report, seconds_text
 from cw_snapshot.coordinator.records.jobs import JobNotRunningError, JobState, readable
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.snapshot.findings import together
+from cw_snapshot.snapshot.findings import label, together
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.lead.reports import TakeReport
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 
 def _warn(report: TakeReport) -> None:
     for finding in together(report.findings):
-        note(f"warning: {finding}")
+        note(f"{label(finding)}: {finding}")
     for remark in report.notes:
         note(f"WARNING: {remark}")
     if report.local:
@@ -149,7 +148,6 @@ def take_command(
         return int(ExitCode.REFUSED) if planned.refused(force=force) else 0
     repository = context.repository()
     warn_of_conditions(repository)
-    warn_of_secrets(context, repository)
     if notice and not notice.wait(site.watch(request), partial(site.expected_durable, request)):
         raise JobNotRunningError(job=request.job, state="it ended before the notice came")
     with Display() as display:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cw_snapshot.cli.tables import print_table, printable, size_text
-from cw_snapshot.snapshot.findings import together
+from cw_snapshot.snapshot.findings import Finding, Severity, label, together
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.lead.reports import TakePlan, TakeReport
@@ -134,9 +134,13 @@ def print_tree_plan(report: TreeReport) -> None:
         for line in collapse_lines(report.collapsing, planned=True):
             click.echo(line)
     for finding in together(report.findings):
-        click.echo(f"{finding.severity.name.lower():<13} {printable(str(finding))}")
+        click.echo(f"{_severity(finding):<13} {printable(str(finding))}")
     if not report.findings:
         click.echo("findings      none")
+
+
+def _severity(finding: Finding) -> str:
+    return label(finding) if finding.severity is Severity.WARNING else finding.severity.name.lower()
 
 
 def _print_nodes_plan(plan: TakePlan) -> None:
@@ -154,7 +158,7 @@ def _print_nodes_plan(plan: TakePlan) -> None:
     print_table(["NODE", "PROCESSES", "THREADS", "PAUSE", "TO READ", "EXTRA MEMORY", "DURABLE"], rows)
     found = [(member, finding) for member in plan.nodes for finding in together(plan.findings(member))]
     for member, finding in found:
-        click.echo(f"{finding.severity.name.lower():<13} {member}: {printable(str(finding))}")
+        click.echo(f"{_severity(finding):<13} {member}: {printable(str(finding))}")
     if not found:
         click.echo("findings      none")
 

@@ -12,7 +12,6 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.ownership import check_file
 from cw_snapshot.coordinator.settings import CONFIG_FILE, Settings
-from cw_snapshot.coordinator.state import make_private
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.keys import LEAST_KEY_FILE, KeyFile, Passphrase, WrappingSecret
 from cw_snapshot.storage.repository import Repository
@@ -88,13 +87,3 @@ def open_repository(settings: Settings, asked: Sequence[Passphrase] = ()) -> Rep
     :param asked: passphrases entered at the prompt.
     """
     return Repository.open(repository_url(settings), [*given_keys(settings), *asked])
-
-
-def is_new_here(repository: Repository, state_dir: Path) -> bool:
-    """Whether this is the first such call for this repository on this machine."""
-    path = make_private(state_dir / "known-repositories") / repository.config.repository_id
-    try:
-        path.touch(mode=0o600, exist_ok=False)
-    except OSError:  # it exists, or the disk is full and the note can wait
-        return False
-    return True

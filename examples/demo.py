@@ -204,6 +204,8 @@ def compare(reference: Losses, before: Losses, after: Losses) -> int:
 def show(demo: Demo, stack: ExitStack) -> None:
     begin = time.monotonic()
     reference_out, out = demo.folder / "undisturbed", demo.folder / "out"
+    for folder in (reference_out, out):  # all nodes share them, as they would a file system
+        folder.mkdir()
     print("\n-- five nodes, each with two NICs and an agent")
     stack.callback(clean_up, demo)
     demo.command("lab", "up", "--nodes", "5", "--nics", "2", "--lab", demo.lab)

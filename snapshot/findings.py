@@ -11,6 +11,8 @@ NOT_RESTORABLE = "not-restorable"
 """Code of the findings for which `take --stop` leaves the job alive."""
 _TOLD = 3
 """The most evidence shown for identical findings; 512 ranks would list 512 descriptors."""
+_NOTES = frozenset({"tcp-outside", "unix-closed", "short-transfer", "gpus"})
+"""Codes of what healthy jobs have too: worth knowing, but there is nothing to repair."""
 
 
 class Severity(IntEnum):
@@ -54,6 +56,11 @@ class Finding:
 
 def refusals(findings: Iterable[Finding]) -> list[Finding]:
     return [f for f in findings if f.severity is Severity.REFUSAL]
+
+
+def label(finding: Finding) -> str:
+    """The word for a finding that stops nothing. Warnings are for what the user should act on."""
+    return "note" if finding.code in _NOTES and finding.severity is Severity.WARNING else "warning"
 
 
 def together(findings: Iterable[Finding]) -> list[Finding]:

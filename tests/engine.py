@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -66,6 +67,12 @@ class Done:
     @property
     def json(self) -> Any:
         return json.loads(self.out)
+
+
+def warnings_in(printed: str) -> list[str]:
+    """The warnings of commands, but for those about room: other tests use this machine too."""
+    lines = re.findall(r"^\s*warning\b.*", printed, re.IGNORECASE | re.MULTILINE)
+    return [line for line in lines if not re.search("memory limit|fit into the store", line)]
 
 
 class Engine:

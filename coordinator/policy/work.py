@@ -26,7 +26,7 @@ from cw_snapshot.coordinator.policy.rules import Rules
 from cw_snapshot.coordinator.records.requester import VIA
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.snapshot.findings import Finding, together
+from cw_snapshot.snapshot.findings import Finding, label, together
 from cw_snapshot.storage.commit import snapshot_time
 
 SCHEMA = "cw-snapshot/policy-event/1"
@@ -172,7 +172,7 @@ class RealWork(Work):
         found = together(map(Finding.from_json, report.get("findings", [])))
         for finding in found:
             if finding.code not in self._warned.get(job, ()):
-                self._tell(f"{job}: warning: {finding}")
+                self._tell(f"{job}: {label(finding)}: {finding}")
         self._warned[job] = {finding.code for finding in found}
 
     async def _keep(self, run: _Run, retention: Retention) -> None:

@@ -28,7 +28,7 @@ from cw_snapshot.coordinator.records.stopping import wait
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.rules import FilePolicy
-from cw_snapshot.snapshot.findings import together
+from cw_snapshot.snapshot.findings import label, together
 from cw_snapshot.storage.commit import SnapshotRef
 from cw_snapshot.storage.repository import Repository
 
@@ -109,7 +109,7 @@ class Supervised(ABC):
         """Take it, and end it once that is durable; returns the snapshot's id."""
         report = take(self._take, self._site(running=True), self.repository, Quiet())
         for finding in together(report.findings):
-            self.tell(f"warning: {finding}")
+            self.tell(f"{label(finding)}: {finding}")
         for remark in report.notes:
             self.tell(f"WARNING: {remark}")
         return report.snapshot

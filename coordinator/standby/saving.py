@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.resume.notice import Notice
 from cw_snapshot.coordinator.standby.caller import Caller
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.findings import together
+from cw_snapshot.snapshot.findings import label, together
 from cw_snapshot.snapshot.kernel import procfs
 
 
@@ -44,7 +44,9 @@ def _take(caller: Caller) -> None:
         return
     request, settings = TakeRequest(caller.job, stop=True, gpu=caller.request.gpu), caller.settings
     report = take(request, site_of(request, caller.records, settings), open_repository(settings), Quiet())
-    for line in (*together(report.findings), *report.notes):
+    for finding in together(report.findings):
+        caller.tell(f"{label(finding)}: {finding}")
+    for line in report.notes:
         caller.tell(f"warning: {line}")
     caller.tell(f"saved as {report.snapshot}")
 

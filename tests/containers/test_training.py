@@ -11,7 +11,7 @@ import pytest
 from cw_snapshot.snapshot.kernel import cgroups, procfs, tree
 from tests.containers.image import JOBS, with_torch
 from tests.containers.runtimes import Box, Podman
-from tests.engine import alive, eventually, losses
+from tests.engine import alive, eventually, losses, warnings_in
 from tests.root.conftest import TRAINING, compare, undisturbed  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.root
@@ -101,13 +101,13 @@ def test_a_training_goes_on_in_a_new_container(request, engine, name, user, kind
     eventually(
         "it trains", lambda: len(losses(data / "out").get(1, ())) > 2 or "status " in first.logs(), 240
     )
-    engine.ok("take", "--container", first.name, "train")
+    assert warnings_in(engine.ok("take", "--container", first.name, "train").err) == []
     taken = len(losses(data / "out")[1])
     eventually("it trains on", lambda: len(losses(data / "out")[1]) > taken + 2)
     first.remove()
 
     second = start("sleep", "infinity", memory=LIMIT)
-    engine.restore("latest:train", "--into", second.name)
+    assert warnings_in(engine.ok("restore", "latest:train", "--into", second.name).err) == []
     pids = [member.pid for member in tree.find(engine.root("train")).members]
     assert_held_by(second, pids)
     (data / "slow").unlink()

@@ -14,6 +14,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from cw_snapshot.lab import labs
+from tests.engine import warnings_in
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(900)]
 
@@ -27,6 +28,8 @@ def test_the_demo_ends_identical_and_leaves_nothing(tmp_path: Path) -> None:
     lines = printed.splitlines()
     assert demo.returncode == 0, printed
     assert lines[-1] == "identical"
+    assert warnings_in(printed) == []
+    assert printed.count("--encrypt") == 1
     assert any(line.startswith("  tree 1: n2 -> n5") for line in lines), "moved alive"
     assert any(line.startswith("n1 -> n3: 10.") for line in lines), "restored on others"
     assert f"demo-{demo.pid}" not in [lab.name for lab in labs.every()]

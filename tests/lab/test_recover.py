@@ -11,7 +11,7 @@ import time
 import pytest
 
 from cw_snapshot.lab import agents, namespaces
-from tests.engine import COMMAND, eventually, losses, steps
+from tests.engine import COMMAND, eventually, losses, steps, warnings_in
 from tests.lab.caches import cached_cluster, slow_store, store_away, take_until_recoverable
 from tests.lab.cluster import EXCHANGE, TRAINING, Cluster
 from tests.lab.faulty import Faulty
@@ -73,7 +73,9 @@ def test_one_death_after_another(engine, make_lab, undisturbed):
 
     cluster.lab.kill("n1")  # it reboots before anybody looks
     cluster.lab.revive("n1")
-    assert places(recover(cluster)) == ["n1", "n3"]
+    done = engine.ok("recover", "train", "--wait", "100s", "--json")
+    assert (places(done.json), warnings_in(done.err)) == (["n1", "n3"], [])
+    cluster.wait_steps(2)
     assert engine.store.cluster.find("train").labels == {"team": "a"}
     assert cluster.finish() == undisturbed
     engine.ok("wait", "train")

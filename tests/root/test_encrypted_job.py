@@ -23,11 +23,10 @@ def files_with(folder: Path, word: str) -> list[Path]:
 
 
 def test_take_and_restore(engine: Engine) -> None:
-    warned = "this repository is not encrypted"
     engine.job("counter", [sys.executable, "-u", "-c", HOLD + COUNTER])
     engine.wait_lines("counter", 3)
-    first, second = (engine.ok("take", "counter", "--json") for _ in range(2))
-    assert (warned in first.err, warned in second.err) == (True, False), "once for each repository"
+    assert "encrypt" not in engine.ok("take", "counter").err, "`repo init` has said it"
+    plain = engine.repository
     assert files_with(engine.repository, HIDDEN), "otherwise the search below would prove nothing"
     engine.stop("counter")
 
@@ -43,8 +42,8 @@ def test_take_and_restore(engine: Engine) -> None:
     engine.job("counter", [sys.executable, "-u", "-c", HOLD + COUNTER])
     engine.wait_lines("counter", 3)
     assert PLANTED.encode() not in Path(f"/proc/{engine.root('counter')}/environ").read_bytes()
-    done = engine.ok("take", "counter", "--json")
-    assert warned not in done.err
+    engine.ok("take", "counter")
+    assert "the target is not encrypted" in engine.ok("repo", "copy", "--all", "--to", plain).err
     engine.stop("counter")
     before = len(engine.log("counter"))
     engine.restore("latest:counter")

@@ -15,7 +15,7 @@ import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.storage.repository import Repository
-from tests.engine import COUNTER, Engine, consecutive, eventually
+from tests.engine import COUNTER, Engine, consecutive, eventually, warnings_in
 
 pytestmark = pytest.mark.root
 
@@ -62,7 +62,8 @@ def snapshots(engine: Engine, job: str = "counter") -> list[str]:
 
 def test_the_runner_is_killed_at_each_step_of_a_take(engine: Engine) -> None:
     """With its take, as systemd does it, or alone; its successor takes at once what was cut off."""
-    engine.counter()
+    engine.job("counter", [sys.executable, "-u", "-c", COUNTER], cwd=Path("/"))
+    engine.wait_lines("counter", 3)
     file = policy(engine, schedule="{every: 1d, start_after: 0}")
     moments = ["stop", "skeleton", "shadow", "streams"]
     for victim, moment in [*(("all", m) for m in moments), ("caller", "stop")]:
@@ -72,6 +73,7 @@ def test_the_runner_is_killed_at_each_step_of_a_take(engine: Engine) -> None:
     with runner(engine, file) as (_, told):
         eventually("a take after all", lambda: "took " in told.read_text())
     assert snapshots(engine)
+    assert warnings_in(told.read_text().replace("counter: ", "")) == []
     assert consecutive(engine.log("counter"))
     engine.assert_clean()
 

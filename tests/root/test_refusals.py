@@ -127,6 +127,7 @@ def test_a_tcp_connection_to_the_outside_is_told(engine: Engine) -> None:
             (finding,) = engine.findings("client")
             assert (finding["code"], finding["severity"]) == ("tcp-outside", "warning")
             assert f"127.0.0.1:{port}" in finding["evidence"]
+            assert "note: a connection to a process outside" in engine.ok("take", "client").err
 
 
 def test_a_program_in_a_memfd_is_refused(engine: Engine) -> None:

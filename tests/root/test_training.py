@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import Engine, eventually, losses
+from tests.engine import Engine, eventually, losses, warnings_in
 from tests.root.conftest import TRAINING, compare, ended
 
 pytestmark = pytest.mark.root
@@ -32,7 +32,7 @@ def test_losses_are_identical_after_kill_and_restore(
     at_take = len(losses(out)[0])
     eventually("it trains on", lambda: len(losses(out)[0]) > at_take + 10)
     engine.stop("train")
-    engine.restore("latest:train", "--files", "rewind")
+    assert warnings_in(engine.ok("restore", "latest:train", "--files", "rewind").err) == []
     slow.unlink()
     ended(engine, "train")
     for rank, lines in losses(out).items():
@@ -48,10 +48,10 @@ def test_ranks_started_by_us(engine: Engine, undisturbed: dict[int, list[str]], 
 
     out = engine.folder / "out"
     command = [sys.executable, "-u", TRAIN, "--out", out, *TRAINING, "--slow-while", slow]
-    engine.job("ranks", command, "--nproc-per-node", "2")
+    engine.job("ranks", command, "--nproc-per-node", "2", cwd=Path("/"))
     for lines in (10, 20, 30):
         eventually("it trains", lambda lines=lines: len(losses(out).get(0, [])) > lines)
-        engine.take("ranks")
+        assert warnings_in(engine.ok("take", "ranks").err) == []
     slow.unlink()
     ended(engine, "ranks")
     for rank, lines in losses(out).items():

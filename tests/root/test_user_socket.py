@@ -26,7 +26,7 @@ from cw_snapshot.snapshot.files.rules import FilePolicy
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.users_restore import socket_risk
 from cw_snapshot.storage.repository import Repository
-from tests.engine import COUNTER, Engine, alive, eventually
+from tests.engine import COUNTER, Engine, alive, eventually, warnings_in
 from tests.users import PYTHON, Users, trail
 
 pytestmark = pytest.mark.root
@@ -78,9 +78,10 @@ def test_a_job_from_start_to_deletion(engine: Engine, users: Users, home: Path, 
     assert " 321 " in (root / "limits").read_text() and allocation.name in (root / "cgroup").read_text()
 
     for _ in range(2):
-        snapshot = users.ok("take", JOB, "--stop", "--json").json["snapshot"]
+        taken = users.ok("take", JOB, "--stop", "--json")
+        snapshot = taken.json["snapshot"]
         eventually("it has ended", lambda: not engine.running())
-        users.ok("restore", snapshot, around=inside)
+        assert warnings_in(taken.err + users.ok("restore", snapshot, around=inside).err) == []
         assert engine.wait_lines(JOB, 3)[-2] == f"b'kept' {NOBODY}"
         assert allocation.name in Path(f"/proc/{engine.root(JOB)}/cgroup").read_text()
     users.ok("stop", JOB)
