@@ -39,6 +39,9 @@ install(TARGETS cw_bind_aside LIBRARY DESTINATION cw_snapshot/native)
 add_executable(cw-rewind rewind_stopped.c rewind.c)
 install(TARGETS cw-rewind RUNTIME DESTINATION cw_snapshot/native)
 
+add_executable(cw-reopen reopen.c inject.c)
+install(TARGETS cw-reopen RUNTIME DESTINATION cw_snapshot/native)
+
 add_executable(cw-keeper keeper.c)
 
 add_executable(cw-routes routes.c connections.c tables.c)

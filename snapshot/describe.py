@@ -20,6 +20,7 @@ from cw_snapshot.snapshot.files.records import FileRecord, directories
 from cw_snapshot.snapshot.files.use import locks
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.kernel_files import groups, held
 from cw_snapshot.snapshot.memory.families import Family
 
 SCHEMA = "cw-snapshot/tree/1"
@@ -80,6 +81,8 @@ class RootFacts:
     """When the job's first incarnation started, in seconds since 1970."""
     uid: int
     tmpdir: str
+    cgroups: groups.Groups = groups.Groups()  # noqa: RUF009 (frozen)
+    """In case it ends right after the pause."""
 
 
 def root_facts(root: Member) -> RootFacts:
@@ -91,7 +94,8 @@ def root_facts(root: Member) -> RootFacts:
     with suppress(ValueError):
         began = min(began, int(_variable(stat.ppid, BEGAN)))
     uid = int(procfs.status(root.pid)["Uid"].split()[0])
-    return RootFacts(stat.session != root.pid, stdio, began, uid, _variable(root.pid, "TMPDIR") or "/tmp")
+    tmpdir = _variable(root.pid, "TMPDIR") or "/tmp"
+    return RootFacts(stat.session != root.pid, stdio, began, uid, tmpdir, groups.of_processes([root.pid]))
 
 
 def _variable(pid: int, name: str) -> str:
@@ -145,6 +149,7 @@ def metadata(
         "places": [p.to_json() for p in places],
         "sockets": sockets(folder),
         "stdio": dict(root.stdio),
+        **held.to_metadata(held.of_images(folder, root.cgroups, [m.pid for m in tree.living])),
     }
 
 

@@ -17,6 +17,8 @@ from cw_snapshot.snapshot.describe import CONTAINER_SCHEMA, SCHEMA
 from cw_snapshot.snapshot.descriptors import locks
 from cw_snapshot.snapshot.files.place_evidence import Need
 from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.kernel_files.groups import TOP
+from cw_snapshot.snapshot.kernel_files.held import Kind
 
 _LARGEST = (1 << 63) - 1
 _NANOSECONDS = 10**9
@@ -135,6 +137,19 @@ _TREE: Shape = {
         "gpus": [{"uuid": _text, "name": _text, "total": _number}],
         "bytes": {"*": _number},
     },
+    "kernel_files?": [
+        {
+            "path": _text,
+            "kind": lambda found: found in list(Kind),
+            **dict.fromkeys(("writes?", "folder?", "pinned?", "watch?"), _flag),
+            "group?": {
+                "version": lambda found: found in (1, 2),
+                "controller": _text,
+                "up": lambda found: found == TOP or _number(found),
+                "name": lambda found: _text(found) and _path(f"/{found}") and str(found)[:1] != "/",
+            },
+        }
+    ],
     "job_gpus?": [_text],
     "rdma_devices?": [_text],
     "*": lambda _: True,

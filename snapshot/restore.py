@@ -23,7 +23,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot import platform_facts, privileges, skeleton
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
@@ -34,10 +34,11 @@ from cw_snapshot.snapshot.descriptors import locks, needs, node
 from cw_snapshot.snapshot.files.restore import PourFile
 from cw_snapshot.snapshot.files.rules import Decision, FilePolicy
 from cw_snapshot.snapshot.files.sink import FileSink
-from cw_snapshot.snapshot.findings import Finding, refusals, together
+from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.guard import Guard
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.kernel_files.restore import RestoredKernelFiles
 from cw_snapshot.snapshot.landing import landing_of
 from cw_snapshot.snapshot.launch import (
     OFFERED_STDIO,
@@ -58,25 +59,13 @@ from cw_snapshot.snapshot.network import lock as network_lock
 from cw_snapshot.snapshot.network.addresses import AddressMap, rewrite
 from cw_snapshot.snapshot.phases import RestoreLimits
 from cw_snapshot.snapshot.placeholder import Placeholder
+from cw_snapshot.snapshot.restore_errors import RestoreRefusedError as RestoreRefusedError
+from cw_snapshot.snapshot.restore_errors import refuse as _refuse
 from cw_snapshot.snapshot.restored_files import RestoredFiles
 from cw_snapshot.snapshot.tcp import resets
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _NOWHERE = Path(os.devnull)
-
-
-class RestoreRefusedError(CwError):
-    """The snapshot can't be restored on this machine; nothing was started.
-
-    Fix: see each finding.
-    """
-
-    exit_code = ExitCode.REFUSED
-
-
-def _refuse(findings: Sequence[Finding]) -> None:
-    if bad := refusals(findings):
-        raise RestoreRefusedError(evidence=[str(f) for f in together(bad)])
 
 
 class NodeRestore:
@@ -121,11 +110,11 @@ class NodeRestore:
         self._builds = builds
         self._landing = landing_of(metadata, into)
         self._old = OldLibraries(status.parent)
-        self._describe(metadata)
         self._table = table
         self._until = until
         self._user = user
         self._trust = trust
+        self._describe(metadata)
         self._number = number
         self._pids: dict[int, int] = {}
         """Maps the pids in the images to pids in our namespace."""
@@ -154,6 +143,7 @@ class NodeRestore:
     def _describe(self, metadata: Mapping[str, Any]) -> None:
         self._metadata = metadata
         self._files = RestoredFiles(metadata, self._landing.root, self._builds, self._old)
+        self._kernel = RestoredKernelFiles(metadata, self._landing.root, self.owner, trust=self._trust)
 
     @property
     def images(self) -> Path:
@@ -184,7 +174,7 @@ class NodeRestore:
         sockets = [{**s, "local": self._addresses.source_text(s["local"])} for s in self._metadata["sockets"]]
         needed = needs.NodeNeeds.from_json(self._metadata.get(needs.KEY, {}))
         with self._landing.network():
-            findings += listening.findings(sockets)
+            findings += [*listening.findings(sockets), *self._kernel.plan()]
             findings += node.findings(needed, self._landing.root)
         _refuse([*findings, *locks.leased(self._files.records, self._landing.root)])
         decisions = self._files.plan(policy, redirect_to, str(self._output))
@@ -260,6 +250,8 @@ class NodeRestore:
         self._need_trust(self._landing.images_need_trust(self.images, self.owner))
         _refuse(self._landing.confine(self.images, self._limits.go))
         _refuse(self._files.locked(locks.imaged(self.images)))  # an older snapshot's plan knows none
+        with self._landing.network():
+            _refuse(self._kernel.adapt(self.images, self.notes))
         own = self._status.parent
         self._files.prepare(self.images, pour, tag=tag, tree=self._number, own=own, notes=self.notes)
         skeleton.forget_death_signal(self.images)
@@ -345,6 +337,8 @@ class NodeRestore:
         self._session.answer(True)
         self._session.finish(self._limits.go)
         self.notes += missed_updates(self._files.decisions)
+        if self._kernel.deferred:
+            self._kernel.reopen(stopped_tree(self.launched, self.images, self._limits.go), self._limits.go)
         return stopped_tree(self.launched, self.images, self._limits.go)
 
     def hand_over(self) -> None:

@@ -47,7 +47,7 @@ from cw_snapshot.snapshot.memory.vm_flags import Foresight
 from cw_snapshot.snapshot.memory.watch import MemoryWatch
 from cw_snapshot.snapshot.network import moved
 from cw_snapshot.snapshot.phases import Limits, PauseTimes
-from cw_snapshot.snapshot.preflight import headroom, orphan_findings, restorability
+from cw_snapshot.snapshot.preflight import headroom, kernel_file_findings, orphan_findings, restorability
 from cw_snapshot.snapshot.preflight import rules as preflight
 from cw_snapshot.snapshot.take_errors import PauseExceededError, ShadowMakerFailedError
 from cw_snapshot.snapshot.taken_files import TakenFiles
@@ -351,6 +351,7 @@ class NodeTake:
             self._root_facts,
             self._pages.families,
         )
+        self.notes += kernel_file_findings.after_dump(described, self._root_dir, self.tree.root.pid)
         if self.container:  # whether we run in one ourselves means nothing to this job
             described["platform"].pop("container", None)
         described[needs.KEY] = needs.imaged(self._images).to_json()

@@ -9,7 +9,6 @@ from __future__ import annotations
 import ctypes
 import os
 import pwd
-import re
 import stat
 import struct
 from collections.abc import Iterator, Mapping
@@ -26,12 +25,11 @@ from cw_snapshot.snapshot.files.restore import PourFile
 from cw_snapshot.snapshot.gpu_restore import restorer
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.trusted_paths import hold, look
+from cw_snapshot.snapshot.kernel_files.restore import RestoredKernelFiles
 from cw_snapshot.snapshot.restore import NodeRestore
 
 _KINDS = {"reg", "isk", "usk", "nlsk", "efd", "epfd", "sgfd", "tfd", "ify", "fifo", "pipe", "tty", "memfd"}
 """Of criu/images/fdinfo.proto: the descriptors that need no privilege."""
-_HARMLESS = re.compile(r"/sys/.*|/proc/(meminfo|cpuinfo|stat|loadavg|uptime|\d+/(stat|statm|status))")
-"""For reading. Other files of the kernel's keep the rights of whoever opened them."""
 _LINKED, _GHOST = 0, 1
 """criu/images/remap-file-path.proto."""
 _EXTERNAL = 1
@@ -60,6 +58,10 @@ class _UsersRestore(NodeRestore):
     @property
     def owner(self) -> int:
         return self.uid
+
+    def _describe(self, metadata: Mapping[str, Any]) -> None:
+        super()._describe(metadata)  # no setting lets a user have root open the kernel's files
+        self._kernel = RestoredKernelFiles(metadata, self._landing.root, self.uid, trust=False)
 
     def prepare(self, pour: PourFile, tag: str) -> None:
         self._close_sinks()
@@ -116,9 +118,6 @@ def _of_files(folder: Path, uid: int) -> Iterator[str]:
         for kind in {field.name for field, _ in entry.ListFields()} - _KINDS - {"type", "id"}:
             yield f"the job holds a special descriptor (criu's {kind})"
         path = absolute(entry.reg.name)
-        reads = entry.reg.flags & images.O_ACCMODE == os.O_RDONLY
-        if path.startswith(KERNEL_S_OWN) and not (reads and _HARMLESS.fullmatch(path)):
-            yield f"{path} would be opened with root's rights"
         if (remap := remaps.get(entry.id)) and (
             remap.remap_type != _GHOST or not stat.S_ISREG(entry.reg.mode)
         ):

@@ -57,7 +57,7 @@ DELETED = _row(
 )
 FOLDER = _row("folder", "a folder at its path", _PLACES)
 LINK = _row("symbolic link (O_PATH)", "a link at its path", _NODE)
-KERNEL_FILE = _row("file of /proc, /sys or a cgroup", "its counterpart on the node", "files/records.py")
+KERNEL_FILE = _row("file of /proc, /sys or a cgroup", "its counterpart on the node", "kernel_files/rules.py")
 PIPE = _row("pipe", "both ends in the job, or it is the job's stdio", "descriptors/pipes.py")
 FIFO = _row("FIFO", "a FIFO at its path; unread bytes only once", _PLACES, "descriptors/pipes.py", _NODE)
 DEVICE = _row("/dev/null, zero, full, random, urandom, kmsg", "the device, with its mode", _NODE)

@@ -17,6 +17,8 @@ from cw_snapshot.snapshot.files.restore import ImageEdit, edit_images
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.kernel_files.held import Kind
+from cw_snapshot.snapshot.kernel_files.restore import for_plain_criu
 from cw_snapshot.snapshot.libraries.restore import origin
 from cw_snapshot.snapshot.libraries.take import KEY
 from cw_snapshot.snapshot.memory import family_images
@@ -100,6 +102,11 @@ class PlainRestore:
             raise NotExportableError(
                 why=f"criu would give the job's background helper with pid {pids[0]} another parent",
                 advice="restore it with `cw-snapshot restore`",
+            )
+        kernel_s = for_plain_criu(folder)
+        if late := [file.path for file in kernel_s if file.kind is Kind.THREAD]:
+            raise NotExportableError(
+                why=f"criu can't open {late[0]} again", advice="restore it with `cw-snapshot restore`"
             )
         grows = {f.path for f in leading(self._files) if f.writable and f.append}
         edit_images(folder, {f.id: ImageEdit(any_size=True) for f in self._files if f.path in grows})

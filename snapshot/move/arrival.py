@@ -66,7 +66,8 @@ class _Rebuild(NodeRestore):
         if running:  # else prepare() does it
             self._need_trust(privileges.of_images(self.images, self.owner))
             needed = needs.imaged(self.images)
-            if lacking := [*node.findings(needed, ROOT), *self._files.locked(needed.locks)]:
+            lacking = [*node.findings(needed, ROOT), *self._files.locked(needed.locks), *self._kernel.plan()]
+            if lacking:
                 raise RestoreRefusedError(evidence=[str(finding) for finding in together(lacking)])
             self._old.supply(self._files.decisions, files.pour, self.images)  # ahead of the pause
 

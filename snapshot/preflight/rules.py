@@ -31,6 +31,7 @@ from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.preflight import (
     container_findings,
     headroom,
+    kernel_file_findings,
     orphan_findings,
     short_transfers,
     socket_findings,
@@ -103,6 +104,7 @@ def _about_process(one: ProcessFacts, criu: Criu) -> Iterator[Finding]:
         what = "the job's glibc uses restartable sequences, which criu can't dump before kernel 5.13"
         yield _refuse("rseq", what, f"{who}, kernel {os.uname().release}", rseq.FIX)
     yield from watches.findings(one)
+    yield from kernel_file_findings.findings(one)
     yield from lost_state.findings(one)
     yield from short_transfers.findings(one)
     yield from linked_files.findings(who, one.member.pid, one.descriptors, one.mappings)

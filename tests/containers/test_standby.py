@@ -136,7 +136,7 @@ def test_a_terminal_is_named_at_the_start_and_not_only_when_it_is_too_late(engin
     assert "container without a terminal" in engine.run("take", "llama").err
 
 
-@pytest.mark.parametrize("front", ["exec", ""], ids=["pid 1", "reaper"])
+@pytest.mark.parametrize("front", ["exec", pytest.param("", marks=pytest.mark.slow)], ids=["pid 1", "reaper"])
 def test_a_background_helper_comes_back_in_the_next_container(engine, podman, front):
     job = "(sleep 999 &); echo running; exec sleep 998"
     command = ["sh", "-c", f"{front} /cws/cw-standby --job-id llama -- sh -c '{job}'; exit"]

@@ -152,14 +152,20 @@ def test_a_command_ends_with_its_client_or_its_agent(engine: Engine, users: User
     assert users.run("ps").code == 9 and engine.running() == ["job"]
 
 
-def test_what_root_would_open_for_a_user_is_refused(engine: Engine, users: Users) -> None:
-    code = f"held = open('/proc/self/pagemap')\n{COUNTER}"
+def test_root_lends_its_rights_to_no_file_of_a_users_job(engine: Engine, users: Users) -> None:
+    """pagemap shows page frames if root has opened it."""
+    code = (
+        "import os, time\nheld = os.open('/proc/self/pagemap', 0)\nwhile True:\n"
+        f"    entry = int.from_bytes(os.pread(held, 8, id(os) // {procfs.PAGE_SIZE} * 8), 'little')\n"
+        "    print(entry >> 63, entry % (1 << 55), flush=True); time.sleep(0.05)"
+    )
     engine.job("job", [PYTHON, "-c", code], "--user", "nobody", cwd=Path("/"))
     engine.wait_lines("job", 1)
     engine.take("job")
     engine.stop("job")
     done = users.run("restore", "latest:job")
-    assert done.code == 9 and "pagemap would be opened" in done.err and not engine.running()
+    assert done.code == 0, done.err
+    assert engine.wait_lines("job", 2)[-1] == "1 0"
 
 
 def test_criu_follows_no_link_that_appears_after_the_checks(

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 
@@ -82,7 +83,7 @@ def test_preflight_and_prediction_leave_it_out(child: Child, end: Callable[[Chil
     facts = preflight.gather(tree)
     assert [one.member for one in facts] == [root, member]
     end(child)
-    old_criu = Criu(binary=preflight.Path("criu"), version=(4, 1), pycriu=preflight.Path("pycriu"))
+    old_criu = Criu(binary=Path("criu"), version=(4, 1), pycriu=Path("pycriu"))
     for one in facts:
         list(preflight._about_process(one, old_criu))
     assert list(surroundings.findings(tree)) is not None

@@ -1,0 +1,132 @@
+"""Files of a job's control group and its ancestors, named so that they can be found in another group."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel.cgroups import Hierarchy
+
+TOP = -1
+"""As :attr:`GroupFile.up`: the top of the hierarchy, however deep the job is."""
+
+_RENAMED = {
+    "memory.current": "memory.usage_in_bytes",
+    "memory.peak": "memory.max_usage_in_bytes",
+    "cpuset.cpus.effective": "cpuset.effective_cpus",
+    "cpuset.mems.effective": "cpuset.effective_mems",
+    "cgroup.threads": "tasks",
+}
+_RENAMED |= {old: new for new, old in _RENAMED.items()}
+_RENAMED |= {name: name for name in ("", "cgroup.procs", "pids.max", "pids.current", "cpuset.cpus")}
+"""Files with the same format and meaning in both versions; the empty name is the folder."""
+
+_V1_UNLIMITED = (1 << 63) - procfs.PAGE_SIZE
+_PERIOD = "100000"
+
+Reader = Callable[[Path], str | None]
+"""Gives a file's text, or None if there is no such file."""
+
+
+@dataclass(frozen=True, slots=True)
+class GroupFile:
+    """A file's place, seen from the job's own group."""
+
+    version: int
+    controller: str
+    up: int
+    """0 for its own group, 1 for the parent, and so on; or :data:`TOP`."""
+    name: str
+    """Relative to that group's folder."""
+
+
+@dataclass(frozen=True, slots=True)
+class Groups:
+    """The groups of some processes, at the paths by which they see them."""
+
+    mounted: tuple[Hierarchy, ...] = ()
+    memberships: tuple[str, ...] = ()
+    """Texts like /proc/PID/cgroup."""
+
+    def folders(self, controller: str, version: int) -> list[Path]:
+        """The first process's group and its ancestors."""
+        mounted = [h for h in self.mounted if h.version == version]
+        return cgroups.group_folders(controller, mounted, "".join(self.memberships[:1]))
+
+    def locate(self, path: str) -> GroupFile | None:
+        """None for a file of another group, or of no group."""
+        return min(
+            self._places(Path(path)), key=lambda f: (f.name.count("/"), f.up == TOP, f.up), default=None
+        )
+
+    def _places(self, path: Path) -> Iterator[GroupFile]:
+        prefix = path.name.partition(".")[0]
+        for hierarchy in (h for h in self.mounted if path.is_relative_to(h.mount)):
+            for membership in self.memberships:
+                named = [name for line in membership.splitlines() for name in line.split(":")[1].split(",")]
+                controllers = [name for name in named if name in hierarchy.controllers]
+                controller = controllers[0] if controllers and prefix not in controllers else prefix
+                folders = cgroups.group_folders(controller, [hierarchy], membership)
+                for up, folder in enumerate(folders):
+                    # Below the top, only its own files are the job's: the rest are other jobs'.
+                    if folder in (path, path.parent) or (not up and folders[1:] and folder in path.parents):
+                        name = "" if folder == path else str(path.relative_to(folder))
+                        level = TOP if up and folder == folders[-1] else up
+                        yield GroupFile(hierarchy.version, controller, level, name)
+
+
+def of_processes(pids: Iterable[int]) -> Groups:
+    """The mounts are the first one's. Processes that have exited are left out."""
+    mounted: list[Hierarchy] = []
+    memberships = []
+    with cgroups.as_on_node():  # the kernel writes both files for the reader's cgroup namespace
+        for pid in pids:
+            with suppress(OSError):
+                base = procfs.PROC / str(pid)
+                mounted = mounted or cgroups.hierarchies(os.fsdecode((base / "mountinfo").read_bytes()))
+                memberships.append(os.fsdecode((base / "cgroup").read_bytes()))
+    return Groups(tuple(mounted), tuple(dict.fromkeys(memberships)))
+
+
+def candidates(file: GroupFile, groups: Groups) -> Iterator[Path]:
+    """Where `groups` may have a file of the same meaning, the best place first."""
+    folders = _from_level(file, groups.folders(file.controller, file.version))
+    # Version 2 has a controller's files only where it is enabled. The next group above then sets the limit.
+    yield from (folder / file.name for folder in folders[: None if file.name in _LIMITS else 1])
+    if file.name in _RENAMED:
+        controller = file.controller if "." in file.name and file.controller != "cgroup" else "memory"
+        for folder in _from_level(file, groups.folders(controller, 3 - file.version))[:1]:
+            yield folder / _RENAMED[file.name]
+
+
+def limit_text(file: GroupFile, groups: Groups, read: Reader) -> str | None:
+    """For a file with a limit that `groups` lacks: what it would say there. None for other files."""
+    if (form := _LIMITS.get(file.name)) is None:
+        return None
+
+    def words(version: int, name: str) -> list[str]:
+        folders = _from_level(file, groups.folders(name.partition(".")[0], version))
+        return next(filter(None, (read(folder / name) for folder in folders)), "").split()
+
+    cpu = words(2, "cpu.max") or words(1, "cpu.cfs_quota_us") + words(1, "cpu.cfs_period_us")
+    quota, period = cpu if len(cpu) == 2 else ("max", _PERIOD)
+    memory = [*words(2, "memory.max"), *words(1, "memory.limit_in_bytes"), "max"][0]
+    unlimited = ("max", "-1", str(_V1_UNLIMITED))
+    return form(None if quota in unlimited else quota, period, None if memory in unlimited else memory) + "\n"
+
+
+_LIMITS: dict[str, Callable[[str | None, str, str | None], str]] = {
+    "cpu.max": lambda quota, period, _: f"{quota or 'max'} {period}",
+    "cpu.cfs_quota_us": lambda quota, *_: quota or "-1",
+    "cpu.cfs_period_us": lambda _quota, period, _: period,
+    "memory.max": lambda _quota, _period, memory: memory or "max",
+    "memory.limit_in_bytes": lambda _quota, _period, memory: memory or str(_V1_UNLIMITED),
+}
+
+
+def _from_level(file: GroupFile, folders: list[Path]) -> list[Path]:
+    return folders[-1:] if file.up == TOP else folders[file.up :] or folders[-1:]

@@ -1,0 +1,85 @@
+"""/proc and /sys of this node, as a job and its owner see them."""
+
+from __future__ import annotations
+
+import os
+import pwd
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+
+from cw_snapshot.snapshot.kernel import rights
+from cw_snapshot.snapshot.kernel.mounts import visible_to
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, hold, look
+from cw_snapshot.snapshot.kernel_files import groups
+from cw_snapshot.snapshot.kernel_files.groups import Groups
+
+
+class ThisNode:
+    """A :class:`.rules.Node`. Use it in the job's network namespace.
+
+    :param owner: the uid of a job that is in no container.
+    :param member: a process of the groups that the job will be in, unless `root` is a container's.
+    """
+
+    def __init__(self, root: Root, owner: int, member: int) -> None:
+        self._root = root
+        self._owner = owner
+        self._member = root.pid if isinstance(root, ContainerRoot) else member
+        self.privileged = not owner and not isinstance(root, ContainerRoot)
+
+    @cached_property
+    def groups(self) -> Groups:
+        return groups.of_processes([self._member])
+
+    @cached_property
+    def _user(self) -> tuple[int, set[int]]:
+        if isinstance(self._root, ContainerRoot):
+            has = rights.of_process(self._root.pid)
+            return has.uid, {has.gid, *has.groups}
+        with suppress(KeyError):
+            entry = pwd.getpwuid(self._owner)
+            return self._owner, set(os.getgrouplist(entry.pw_name, entry.pw_gid))
+        return self._owner, set()
+
+    def _root_for(self, path: str) -> Root:
+        """We have no pid in the job's /proc."""
+        return ROOT if path.startswith("/proc/thread-self/") else self._root
+
+    def why_missing(self, path: str) -> str:
+        try:
+            look(path, self._root_for(path))
+        except OSError as error:
+            return str(error.strerror)
+        return ""
+
+    def why_denied(self, path: str, *, writes: bool) -> str:
+        """Both file systems go by the mode alone."""
+        (uid, gids), root = self._user, self._root_for(path)
+        try:
+            with hold(path, root) as held:
+                if writes and os.fstatvfs(held.fd).f_flag & os.ST_RDONLY:
+                    return "it is mounted read-only"
+            steps = [(folder, os.X_OK) for folder in Path(path).parents]
+            for step, wanted in [*steps, (Path(path), os.W_OK if writes else os.R_OK)] if uid else ():
+                seen = look(step, root)
+                if not seen.st_mode >> (6 if seen.st_uid == uid else 3 * (seen.st_gid in gids)) & wanted:
+                    return f"uid {uid} may not {'write to' if writes else 'read'} it"
+        except OSError as error:
+            return str(error.strerror)
+        return ""
+
+    def read(self, path: Path) -> str | None:
+        """Only a cgroup's file: a sandbox's user can mount any other in its place."""
+        with suppress(OSError), hold(path, self._root) as held:
+            kinds = {m.kind for m in visible_to(self._member).values() if m.device == held.stat.st_dev}
+            if kinds & {"cgroup", "cgroup2"} and held.path.readlink().name == path.name:
+                return held.path.read_text()
+        return None
+
+    def device(self, kind: str, name: str) -> str:
+        with suppress(OSError), hold(f"/sys/class/{kind}", self._root) as folder:
+            path = os.path.normpath(f"/sys/class/{kind}/{os.readlink(name, dir_fd=folder.fd)}")
+            return path if path.startswith("/sys/devices/") else ""
+        return ""

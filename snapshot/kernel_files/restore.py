@@ -1,0 +1,172 @@
+"""Carrying out the decisions about files of /proc and /sys: in criu's images, then in the restored tasks."""
+
+from __future__ import annotations
+
+import os
+import stat
+import subprocess
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.roots import Root
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.kernel_files import held as held_files
+from cw_snapshot.snapshot.kernel_files.held import OF_TASK, Held, Images, Kind
+from cw_snapshot.snapshot.kernel_files.node import ThisNode
+from cw_snapshot.snapshot.kernel_files.rules import PLAIN_OF_TASK, Act, Decision, decide
+from cw_snapshot.snapshot.native import program
+
+CODE = "kernel-file"
+_NO = {
+    Act.REFUSE: (
+        CODE,
+        "the job holds a file of /proc or /sys that it can't have here",
+        "restore it on a node, and in a control group, where its owner can open this file",
+    ),
+    Act.CONSENT: (
+        "needs-trust",
+        "the job holds a file of /proc or /sys that only root could open for it",
+        "have root use `restore --trust`",
+    ),
+}
+_PROCFS = 2
+"""criu/images/remap-file-path.proto."""
+_REMAP_HEAD = bytes.fromhex("19435654 54391359")
+"""criu/include/magic.h: IMG_COMMON_MAGIC, REMAP_FPATH_MAGIC."""
+_NO_TASK = "/proc/0"
+
+
+class KernelFileNotOpenedError(CwError):
+    """Process {pid} of the restored job could not open a file of /proc or /sys again; nothing of it runs.
+
+    Fix: give the job's user access to that file on this node. If root had opened it for the job, use
+    `restore --trust`.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+def findings(decisions: Iterable[Decision]) -> list[Finding]:
+    """Refusals. A watch that can't come back is reported to the job as a deletion instead."""
+    lines = {
+        (d.act, f"{d.held.path}: {d.text}"): None for d in decisions if d.act in _NO and not d.held.watch
+    }
+    return [Finding(_NO[act][0], Severity.REFUSAL, _NO[act][1], line, _NO[act][2]) for act, line in lines]
+
+
+class RestoredKernelFiles:
+    """Call the methods in the order they are defined, and the first two in the job's network namespace.
+
+    :param root, owner: the job's.
+    :param trust: as for :func:`.rules.decide`.
+    """
+
+    def __init__(self, metadata: Mapping[str, Any], root: Root, owner: int, *, trust: bool) -> None:
+        self._recorded = held_files.of_metadata(metadata)
+        self._node = ThisNode(root, owner, os.getpid())
+        self._trust = trust
+        self.deferred: dict[int, list[str]] = defaultdict(list)
+        """cw-reopen's arguments, by the pids in the images."""
+
+    def plan(self) -> list[Finding]:
+        """Refusals, by the metadata."""
+        return findings(decide(held, self._node, trust=self._trust) for held in self._recorded)
+
+    def adapt(self, folder: Path, notes: list[str]) -> list[Finding]:
+        """Edit criu's images. Returns refusals by them, whatever the metadata has said."""
+        found, decisions = Images(folder), []
+        groups = {held.path: held.group for held in self._recorded}
+
+        def decided(held: Held) -> Decision:
+            decisions.append(
+                decide(replace(held, group=groups.get(held.path)), self._node, trust=self._trust)
+            )
+            return decisions[-1]
+
+        for handle, held in found.watches:
+            decision = decided(held)
+            if decision.act is not Act.OPEN or decision.path != held.path:
+                handle.path = decision.path if decision.act is Act.OPEN else _NO_TASK + held.path
+        for reg, held in found.files:
+            decision = decided(held)
+            if decision.act is Act.OPEN and decision.path != held.path:
+                reg.name = decision.path
+            elif decision.act in (Act.REOPEN, Act.CONSTANT):
+                self._defer(reg, decision, found)
+        _store(folder, found)
+        notes += [
+            f"this control group has no {d.path}: the job's descriptor of it reads {d.text.strip()!r}, and "
+            "won't follow later changes"
+            for d in decisions
+            if d.act is Act.CONSTANT and not d.held.watch
+        ]
+        return findings(decisions)
+
+    def _defer(self, reg: Any, decision: Decision, found: Images) -> None:
+        for one in found.descriptors[reg.id]:
+            flags = reg.flags & ~(os.O_CLOEXEC | os.O_CREAT | os.O_TRUNC) | os.O_CLOEXEC * one.cloexec
+            numbers = map(str, (one.fd, flags, reg.pos))
+            self.deferred[one.ns_pid] += *numbers, decision.path, decision.text
+        reg.name, reg.flags, reg.pos = os.devnull, os.O_RDONLY, 0
+
+    def reopen(self, stopped: Tree, limit: timedelta) -> None:
+        """When criu has left the tasks stopped: have them open what is :attr:`deferred`."""
+        pids = {member.ns_pid: member.pid for member in stopped.members}
+        for ns_pid, words in self.deferred.items():
+            pid = pids[ns_pid]
+            code = [m for m in procfs.mappings(pid) if m.private and "x" in m.perms]
+            stub = min(code, key=lambda mapping: not mapping.name.startswith("/")).start
+            command = [program("cw-reopen"), str(pid), str(stub), *words]
+            try:
+                subprocess.run(command, check=True, capture_output=True, timeout=limit.total_seconds())
+            except subprocess.SubprocessError as error:
+                told = os.fsdecode(getattr(error, "stderr", None) or b"").splitlines()
+                raise KernelFileNotOpenedError(pid=ns_pid, evidence=told or [str(error)]) from error
+
+
+def for_plain_criu(folder: Path) -> list[Held]:
+    """Make the edits that do not depend on the node. Returns the files that criu will open."""
+    _store(folder, found := Images(folder))
+    return [held for _, held in found.files if held.kind is not Kind.ENDED]
+
+
+def _store(folder: Path, found: Images) -> None:
+    if not found.entries:
+        return
+    for reg, _ in found.files:  # sizes and modes differ between kernels and groups
+        reg.ClearField("size")
+        if not stat.S_ISDIR(reg.mode) or reg.name == os.devnull:
+            reg.ClearField("mode")
+    if remaps := list(_end(folder, [pair for pair in found.files if pair[1].kind is Kind.ENDED])):
+        if not (path := folder / "remap-fpath.img").exists():
+            path.write_bytes(_REMAP_HEAD)
+        images.store(path, [*images.load(path, "remap_file_path", "remap_file_path_entry"), *remaps])
+    images.store(folder / "files.img", found.entries)
+
+
+def _end(folder: Path, files: Sequence[tuple[Any, Held]]) -> Iterator[Any]:
+    """Rename each to a file of a process that criu makes for a moment (criu/files-reg.c,
+    collect_remap_dead_process). That has no threads and descriptors, and runs as root."""
+    tasks = images.tasks(folder) if files else []
+    used = {1, *(pid for task in tasks for pid in (*task.threads, task.pgid, task.sid))}
+    spare = next(pid for pid in count(2) if pid not in used)
+    for reg, held in files:
+        match = OF_TASK.fullmatch(held.path)
+        assert match is not None
+        pid, name = int(match[2] or match[1]), match[3] or ""
+        pid = pid if pid and pid not in used else spare
+        name = "" if held.folder else name if PLAIN_OF_TASK.fullmatch(name) and "/" not in name else "stat"
+        reg.name, reg.pos = f"/proc/{pid}/{name}".rstrip("/"), 0
+        reg.flags &= ~images.O_ACCMODE
+        yield images.message("remap_file_path", "remap_file_path_entry")(
+            orig_id=reg.id, remap_id=pid, remap_type=_PROCFS
+        )

@@ -1,0 +1,23 @@
+"""The refusal of a restore."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import Finding, refusals, together
+
+
+class RestoreRefusedError(CwError):
+    """The snapshot can't be restored on this machine; nothing was started.
+
+    Fix: see each finding.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+
+def refuse(findings: Sequence[Finding]) -> None:
+    """:raises RestoreRefusedError: one of them is a refusal."""
+    if bad := refusals(findings):
+        raise RestoreRefusedError(evidence=[str(f) for f in together(bad)])
