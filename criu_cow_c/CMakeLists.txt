@@ -42,6 +42,9 @@ install(TARGETS cw-rewind RUNTIME DESTINATION cw_snapshot/native)
 add_executable(cw-reopen reopen.c inject.c)
 install(TARGETS cw-reopen RUNTIME DESTINATION cw_snapshot/native)
 
+add_executable(cw-mempolicy mempolicy.c inject.c tasks.c)
+install(TARGETS cw-mempolicy RUNTIME DESTINATION cw_snapshot/native)
+
 add_executable(cw-keeper keeper.c)
 
 add_executable(cw-routes routes.c connections.c tables.c)

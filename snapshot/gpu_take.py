@@ -115,6 +115,7 @@ class GpuNodeTake(NodeTake):
         :raises TreeBusyError: another take may hold them.
         """
         _, guard = self.claim()
+        self._tuning.look(self.tree)  # `open` comes after the GPUs' pause has begun
         facts = forks.settled(self.tree)
         for backend in (AmdBackend, CudaBackend):  # backends that refuse come first
             if users := backend.find(facts):

@@ -19,6 +19,7 @@ from cw_snapshot.snapshot.files.place_evidence import Need
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.kernel_files.groups import TOP
 from cw_snapshot.snapshot.kernel_files.held import Kind
+from cw_snapshot.snapshot.tuning.records import MOST_CPUS, MOST_NODES
 
 _LARGEST = (1 << 63) - 1
 _NANOSECONDS = 10**9
@@ -30,6 +31,14 @@ def _number(found: object) -> bool:
 
 def _id(found: object) -> bool:
     return type(found) is int and 0 <= found < (1 << 32) - 1
+
+
+def _int32(found: object) -> bool:
+    return type(found) is int and 0 <= found < 1 << 32
+
+
+def _short(found: object) -> bool:
+    return type(found) is int and 0 <= found < 1 << 16
 
 
 def _integer(found: object) -> bool:
@@ -81,6 +90,19 @@ _LOCK: dict[str, Shape] = {
     **dict.fromkeys(("start", "length"), _number),
 }
 _FILE |= {"path": _path, "size": _number, "mtime_ns": _time, "uid?": _id, "gid?": _id, "mode": _id}
+
+_CPUS: Shape = [lambda found: type(found) is int and 0 <= found < MOST_CPUS]
+_NODES: Shape = [lambda found: type(found) is int and 0 <= found < MOST_NODES]
+_POLICY: Shape = {"mode": _short, "nodes": _NODES}
+_THREADS: Shape = {
+    "tids": [_id],
+    "cpus?": _CPUS,
+    "policy?": _POLICY,
+    "io_priority?": _short,
+    "timer_slack?": _integer,
+}
+_TCP: Shape = {"fd": _int32, "user_timeout?": _int32, "notsent_lowat?": _int32, "congestion?": _text}
+_RANGE: Shape = {"start": _number, "end": _number, "policy": _POLICY}
 
 _TREE: Shape = {
     "schema": lambda found: found in (SCHEMA, CONTAINER_SCHEMA),
@@ -150,6 +172,18 @@ _TREE: Shape = {
             },
         }
     ],
+    "tuning?": {
+        "allocation": {"cpus": _CPUS, "cpu_nodes": _NODES, "nodes": _NODES},
+        "processes": [
+            {
+                "pid": _id,
+                "threads": [_THREADS],
+                "ranges": [_RANGE],
+                "coredump_filter?": _id,
+                "sockets": [_TCP],
+            }
+        ],
+    },
     "job_gpus?": [_text],
     "rdma_devices?": [_text],
     "*": lambda _: True,

@@ -63,6 +63,7 @@ from cw_snapshot.snapshot.restore_errors import RestoreRefusedError as RestoreRe
 from cw_snapshot.snapshot.restore_errors import refuse as _refuse
 from cw_snapshot.snapshot.restored_files import RestoredFiles
 from cw_snapshot.snapshot.tcp import resets
+from cw_snapshot.snapshot.tuning.restore import PlacingSink, RestoredTuning
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _NOWHERE = Path(os.devnull)
@@ -82,6 +83,7 @@ class NodeRestore:
     :param trust: grant whatever uids, capabilities and modes the snapshot asks for.
     :param into: the new container, for a tree that ran in one.
     :param builds: where agents register their standby folders.
+    :param caller: the process whose CPUs the job gets, if not ours.
     :param table: the nftables table that locks the sockets, if it must outlive criu.
 
     `name`, `log`, `status` and `limits` may be left out for a plan only.
@@ -106,8 +108,9 @@ class NodeRestore:
         table: str = "",
         into: Placeholder | None = None,
         builds: Path | None = None,
+        caller: int = 0,
     ) -> None:
-        self._builds = builds
+        self._builds, self._giver = builds, into.pid if into else caller
         self._landing = landing_of(metadata, into)
         self._old = OldLibraries(status.parent)
         self._table = table
@@ -144,6 +147,7 @@ class NodeRestore:
         self._metadata = metadata
         self._files = RestoredFiles(metadata, self._landing.root, self._builds, self._old)
         self._kernel = RestoredKernelFiles(metadata, self._landing.root, self.owner, trust=self._trust)
+        self.tuning = RestoredTuning(metadata, self._giver)
 
     @property
     def images(self) -> Path:
@@ -180,7 +184,7 @@ class NodeRestore:
         decisions = self._files.plan(policy, redirect_to, str(self._output))
         _refuse(self._files.locked(needed.locks))
         self._need_trust(self._landing.plan_needs_trust(self._metadata, self._files.made, self.owner))
-        return findings + self._files.findings, decisions
+        return findings + self.tuning.findings + self._files.findings, decisions
 
     def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
         """Sinks for the streams that are criu's images; `streams` gives their sizes."""
@@ -319,9 +323,9 @@ class NodeRestore:
                 network_lock.unlock(self.images)
         self._locked = False
 
-    def sinks(self) -> dict[str, ProcessSink]:
+    def sinks(self) -> dict[str, PlacingSink]:
         """Where the pages of each process go, by stream name."""
-        return {f"pages/{pid}": sink for pid, sink in self._sinks.items()}
+        return {f"pages/{pid}": PlacingSink(self.tuning, pid, sink) for pid, sink in self._sinks.items()}
 
     def fill(self, runs: Mapping[int, Runs] | None = None) -> None:
         """After :meth:`skeleton`, complete the memory from the staging; see :meth:`Staging.fill`."""
@@ -339,7 +343,9 @@ class NodeRestore:
         self.notes += missed_updates(self._files.decisions)
         if self._kernel.deferred:
             self._kernel.reopen(stopped_tree(self.launched, self.images, self._limits.go), self._limits.go)
-        return stopped_tree(self.launched, self.images, self._limits.go)
+        restored = stopped_tree(self.launched, self.images, self._limits.go)
+        self.notes += self.tuning.apply(self.launched.init, restored, self._limits.go)
+        return restored
 
     def hand_over(self) -> None:
         """After :meth:`detach`, let the tree and its lock survive our death. Raises `GuardActedError`."""

@@ -52,6 +52,7 @@ from cw_snapshot.snapshot.preflight import rules as preflight
 from cw_snapshot.snapshot.take_errors import PauseExceededError, ShadowMakerFailedError
 from cw_snapshot.snapshot.taken_files import TakenFiles
 from cw_snapshot.snapshot.tcp.drain import Drain
+from cw_snapshot.snapshot.tuning.survey import Survey
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _SPARE_ROOM = 1024
@@ -112,6 +113,7 @@ class NodeTake:
         self._threads: list[tuple[int, int]] = []
         self._root_facts: describe.RootFacts | None = None
         self._foreseen: set[str] = set()
+        self._tuning = Survey()
         self._stopped = False
         self._guard: Guard | None = None
         self._watch: MemoryWatch | None = None
@@ -178,6 +180,7 @@ class NodeTake:
                 self._foresight[member.ns_pid] = vm_flags.foresee(member.pid)
                 self._processes.append(describe.process(member))
         self._root_facts = describe.root_facts(self.tree.root)
+        self._tuning.look(self.tree)
         mended_images.prepare(self._images, self.tree.living)
         self._files.prepare(
             self._images, {p for seen in self._foresight.values() for p in seen.files_written}
@@ -223,6 +226,7 @@ class NodeTake:
         self.times.mark("dumped")
         self._threads = skeleton.stopped_threads(self._images, self.tree)
         self.drain.check(self._images, self.tree.root.pid)
+        self._tuning.read_cpus(self.tree)
         self._read_while_stopped()
         self.times.mark("read")
 
@@ -352,6 +356,7 @@ class NodeTake:
             self._pages.families,
         )
         self.notes += kernel_file_findings.after_dump(described, self._root_dir, self.tree.root.pid)
+        described |= self._tuning.metadata(self._images)
         if self.container:  # whether we run in one ourselves means nothing to this job
             described["platform"].pop("container", None)
         described[needs.KEY] = needs.imaged(self._images).to_json()

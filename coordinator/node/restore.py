@@ -156,6 +156,7 @@ class RestoreWork(Work):
             user=self._record.get("user"),
             trust=order.trust or start_check.is_trusted_with_root(order, self._settings),
             number=order.tree,
+            caller=acting.surroundings.pid if acting.surroundings else 0,
             addresses=AddressMap(new.own, new.peers, new.endpoints) if new else None,
         )
         self._node, self._reader = node, reader

@@ -254,6 +254,11 @@ def page(tree: PlainTree) -> bytes:
             "\non each, and when every folder has a file `rebuilt`, `touch /tmp/go` on all of them.\n"
             "Connections to anything else are reset."
         )
+    if "tuning" in tree.metadata:
+        more.append(
+            "\nThe job has set a CPU affinity, NUMA policy, I/O priority, timer slack, coredump filter or\n"
+            "TCP option that criu alone drops. For the first two, run the script under `numactl`."
+        )
     text = _PAGE.format(
         title=tree.title,
         criu=tree.metadata["platform"]["criu"],

@@ -17,6 +17,10 @@ _NUMBERS = {
     "recvmsg": (47, 212),
     "wait4": (61, 260),
     "waitid": (247, 95),
+    "set_mempolicy": (238, 237),
+    "get_mempolicy": (239, 236),
+    "ioprio_set": (251, 30),
+    "ioprio_get": (252, 31),
 }
 """asm/unistd_64.h and asm-generic/unistd.h. Numbers from 424 up are the same everywhere."""
 

@@ -188,7 +188,8 @@ class Arrival:
             if isinstance(content, Pages):
                 with self._stage() as staging:
                     if content.pieces:
-                        staging.write(content.ns_pid, content.pieces)
+                        assert self._restore is not None
+                        self._restore.tuning.write(content.ns_pid, staging.write, content.pieces)
             elif content is not None:
                 if content.kind in (Kind.FIRST_SHARES, Kind.LAST_SHARES):
                     with self._stage() as staging:

@@ -35,7 +35,7 @@ class _Dump(NodeTake):
             self._root_facts,
             (),
         )
-        return {**told, "boot": procfs.boot_id()}
+        return {**told, **self._tuning.metadata(self._images), "boot": procfs.boot_id()}
 
     def _read_files(self) -> None:
         self.notes += mended_images.while_stopped(self._images, self._root_dir, self.tree.living)

@@ -24,6 +24,8 @@ from cw_snapshot.snapshot.network import listening, moved
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.network.spaces import network_of
 from cw_snapshot.snapshot.preflight import headroom
+from cw_snapshot.snapshot.tuning.restore import RestoredTuning
+from cw_snapshot.snapshot.tuning.survey import tuning_of
 from cw_snapshot.snapshot.work_folder import PARENT
 
 _INSTEAD = "use `take --stop`, then `restore --nodes`"
@@ -54,6 +56,7 @@ def draw(tree: Tree, criu: Criu, library_bytes: int) -> dict[str, Any]:
         "image_bytes": headroom.needs(job).images,
         "sockets": moved.resolved(sockets, tree.root.pid),
         "mapped": sorted(mapped),
+        **tuning_of(tree),
         "held": list(_held(facts)),
     }
 
@@ -89,6 +92,7 @@ def check(outline: Mapping[str, Any], addresses: AddressMap, criu: Criu) -> list
         *platform_facts.differences(outline["platform"], criu),
         *listening.findings(sockets),
         *_about_room(outline),
+        *RestoredTuning(outline).findings,
         *_about_files(outline),
     ]
 

@@ -17,7 +17,7 @@ static struct rseq *area(void)
 	return (struct rseq *)((char *)__builtin_thread_pointer() + __rseq_offset);
 }
 
-/* A restore between the pinning and the look has undone the first: criu keeps no affinity. */
+/* A restore with criu alone, between the pinning and the look, has undone the first. */
 static int still_pinned(const cpu_set_t *to)
 {
 	cpu_set_t now;

@@ -1,0 +1,74 @@
+"""The CPUs and NUMA nodes that a tree has been given."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.tuning.records import Allocation
+
+_SYSTEM = Path("/sys/devices/system")
+
+
+def numbers(text: str) -> tuple[int, ...]:
+    """The numbers of a list like `0-3,8` (cpuset(7))."""
+    spans = re.findall(r"([0-9]{1,4})(?:-([0-9]{1,4}))?", text)
+    return tuple(sorted({n for first, last in spans for n in range(int(first), int(last or first) + 1)}))
+
+
+def _listed(path: Path) -> tuple[int, ...]:
+    try:
+        return numbers(path.read_text())
+    except OSError:  # no NUMA, or no /sys
+        return ()
+
+
+def nodes_of(pid: int) -> tuple[int, ...]:
+    """The NUMA nodes whose memory a process may use."""
+    return numbers(procfs.status(pid).get("Mems_allowed_list", "0"))
+
+
+def describe(cpus: Collection[int], nodes: tuple[int, ...]) -> Allocation:
+    """The allocation with these CPUs and NUMA nodes of this machine."""
+    node_of = {
+        cpu: node
+        for node in _listed(_SYSTEM / "node/online")
+        for cpu in _listed(_SYSTEM / f"node/node{node}/cpulist")
+    }
+
+    def position(cpu: int) -> tuple[int, tuple[int, ...], int]:
+        return node_of.get(cpu, 0), _listed(_SYSTEM / f"cpu/cpu{cpu}/topology/thread_siblings_list"), cpu
+
+    ordered = tuple(sorted(cpus, key=position))
+    return Allocation(ordered, tuple(node_of.get(cpu, 0) for cpu in ordered), nodes)
+
+
+class Origin:
+    """Where a tree's root has inherited its settings from."""
+
+    def __init__(self, root: int) -> None:
+        self.pid = root
+        """The process that shows them."""
+        self.nodes = nodes_of(root)
+        with suppress(procfs.ProcessGoneError):
+            parent = procfs.read_stat(procfs.read_stat(root).ppid)
+            if parent.comm != "slurmstepd":  # it binds a task after the fork
+                self.pid = parent.pid
+        own = _cpuset(root)
+        self._cpuset = own if own != _cpuset(self.pid) else None  # a container's monitor is outside of it
+
+    def cpus(self) -> set[int]:
+        """As they are now: Kubernetes keeps changing those of pods that share CPUs."""
+        with suppress(OSError):
+            return set(_listed(self._cpuset)) if self._cpuset else os.sched_getaffinity(self.pid)
+        return set()
+
+
+def _cpuset(pid: int) -> Path | None:
+    names = ("cpuset.cpus.effective", "cpuset.effective_cpus")
+    files = (folder / name for folder in cgroups.folders([pid], "cpuset") for name in names)
+    return next(filter(Path.exists, files), None)

@@ -1,0 +1,116 @@
+"""Deciding what a tree's tuning means in another allocation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.tuning.records import Allocation, Policy, Process, Threads, Tuning
+
+_CLASS_SHIFT, _UNPRIVILEGED = 13, (0, 2, 3)
+"""linux/ioprio.h: the classes none, best-effort and idle."""
+_WARNINGS = {
+    "cpu-affinity": (
+        "the job has pinned its threads to more CPUs than it gets here, so they may all run on any of them",
+        "give it as many CPUs as it had",
+    ),
+    "numa-policy": (
+        "the job's NUMA policy names nodes that have no counterpart here, so it is dropped",
+        "give it CPUs and memory on as many NUMA nodes as it had",
+    ),
+    "numa-policy-sve": (
+        "with SVE a restore places the job's pages by its NUMA policy, but can't set the policy again",
+        "start the restore under the same `numactl`",
+    ),
+    "io-priority": (
+        "a restore does not grant real-time I/O priority",
+        "set it again with `ionice -c 1 -p PID`",
+    ),
+}
+
+
+def cpu_map(old: Allocation, new: Allocation, used: set[int]) -> dict[int, int] | None:
+    """A different CPU of the new allocation for each of the `used` ones; None if it has too few."""
+    if set(old.cpus) <= set(new.cpus):
+        return {cpu: cpu for cpu in used}
+    if len(old.cpus) <= len(new.cpus):
+        return dict(zip(old.cpus, new.cpus, strict=False))
+    if used <= set(new.cpus):
+        return {cpu: cpu for cpu in used}
+    if len(used) <= len(new.cpus):
+        return dict(zip((cpu for cpu in old.cpus if cpu in used), new.cpus, strict=False))
+    return None
+
+
+def node_map(old: Allocation, new: Allocation) -> dict[int, int]:
+    """The counterparts of the NUMA nodes that have one. Memory follows the CPUs."""
+    before, now = (list(dict.fromkeys(one.cpu_nodes)) for one in (old, new))
+    if set(old.cpus) <= set(new.cpus) and old.nodes == new.nodes:
+        return {node: node for node in old.nodes}
+    if len(before) != len(now):
+        return {}
+    found = {node: node for node in old.nodes if node not in before + now} if old.nodes == new.nodes else {}
+    return found | {was: node for was, node in zip(before, now, strict=True) if node in new.nodes}
+
+
+def fit(tuning: Tuning, new: Allocation, *, sve: bool = False) -> tuple[tuple[Process, ...], list[Finding]]:
+    """The processes as they are to be tuned here, and warnings about what is dropped.
+
+    :param sve: policies can't be set.
+    """
+    fitting = _Fitting(tuning, new)
+    processes = tuple(map(fitting.process, tuning.processes))
+    if sve and (some := [p for p in processes if p.ranges or any(t.policy for t in p.threads)]):
+        fitting.dropped["numa-policy-sve"] = f"pid {some[0].pid}"
+    told = fitting.dropped.items()
+    return processes, [Finding(c, Severity.WARNING, _WARNINGS[c][0], why, _WARNINGS[c][1]) for c, why in told]
+
+
+class _Fitting:
+    def __init__(self, tuning: Tuning, new: Allocation) -> None:
+        self._old, self._new = tuning.allocation, new
+        used = {cpu for process in tuning.processes for one in process.threads for cpu in one.cpus or ()}
+        self._cpus, self._nodes = cpu_map(self._old, new, used), node_map(self._old, new)
+        self.dropped: dict[str, str] = {}
+        """The first evidence for each warning."""
+        if self._cpus is None:
+            self.dropped["cpu-affinity"] = f"pinned to CPUs {_text(used)}; here it has {_text(new.cpus)}"
+
+    def process(self, process: Process) -> Process:
+        ranges = (replace(r, policy=p) for r in process.ranges if (p := self._policy(process.pid, r.policy)))
+        return replace(process, threads=tuple(self._threads(process)), ranges=tuple(ranges))
+
+    def _threads(self, process: Process) -> Iterator[Threads]:
+        for one in process.threads:
+            priority = one.io_priority
+            if priority is not None and priority >> _CLASS_SHIFT not in _UNPRIVILEGED:
+                self.dropped.setdefault("io-priority", f"pid {process.pid}")
+                priority = None
+            cpus = _mapped(one.cpus or (), self._cpus or {}) or None
+            policy = one.policy and self._policy(process.pid, one.policy)
+            yield replace(one, cpus=cpus, policy=policy, io_priority=priority)
+
+    def _policy(self, pid: int, policy: Policy) -> Policy | None:
+        if not policy.nodes:
+            return policy
+        if nodes := _mapped(policy.nodes, self._nodes):
+            everywhere = policy.nodes == self._old.nodes and len(policy.nodes) > 1
+            return replace(policy, nodes=self._new.nodes if everywhere else nodes)
+        if policy.nodes == self._old.nodes:
+            return replace(policy, nodes=self._new.nodes)
+        here = f"here it has CPUs on {_text(self._new.cpu_nodes)} and memory on {_text(self._new.nodes)}"
+        self.dropped.setdefault("numa-policy", f"pid {pid} names {_text(policy.nodes)}; {here}")
+        return None
+
+
+def _mapped(ids: tuple[int, ...], counterparts: Mapping[int, int]) -> tuple[int, ...]:
+    """Empty unless each has a counterpart."""
+    return tuple(sorted(counterparts[one] for one in ids)) if counterparts.keys() >= set(ids) else ()
+
+
+def _text(ids: Iterable[int]) -> str:
+    """Like `0-3,8`."""
+    known = set(ids)
+    firsts, lasts = (sorted(one for one in known if one + step not in known) for step in (-1, 1))
+    return ",".join(f"{a}-{b}" if a < b else str(a) for a, b in zip(firsts, lasts, strict=True))

@@ -1,0 +1,75 @@
+"""NUMA policies as the kernel shows and takes them (set_mempolicy(2); mm/mempolicy.c, mpol_to_str)."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from cw_snapshot.snapshot.kernel.architecture import call_number
+from cw_snapshot.snapshot.tuning.allocations import numbers
+from cw_snapshot.snapshot.tuning.records import MOST_NODES, Policy
+
+_MODES = ("default", "prefer", "bind", "interleave", "local", "prefer (many)", "weighted interleave")
+PREFER, BIND, PREFER_MANY = 1, 2, 5
+_FLAGS = {"static": 1 << 15, "balancing": 1 << 13}
+"""Without `relative`: the kernel shows the nodes that it has resulted in."""
+MODE_BITS = 0xFF
+_LINE = re.compile(
+    rf"([0-9a-f]+) ({'|'.join(map(re.escape, reversed(_MODES)))})(?:=([a-z|]+))?(?::([0-9,-]+))?(?:\s|$)"
+)
+_PAST_POLICY = re.compile(rb"\w+ .*(\n|(?<!weighted) [^(])")
+_LIBC = ctypes.CDLL(None)
+_Mask = ctypes.c_ulong * (MOST_NODES // 64)
+
+
+def parse(line: str) -> tuple[int, Policy] | None:
+    """The address and the policy of a line of numa_maps; None for a mode that we don't know."""
+    if not (found := _LINE.match(line)):
+        return None
+    address, mode, flags, nodes = found.groups("")
+    bits = sum({_FLAGS.get(flag, 0) for flag in flags.split("|")})
+    return int(address, 16), Policy(_MODES.index(mode) | bits, numbers(nodes))
+
+
+def of_mappings(tid: int) -> dict[int, Policy]:
+    """By its start, the policy of each mapping, or the thread's where it has none. Slow: walks all page
+    tables."""
+    with open(f"/proc/{tid}/numa_maps", errors="replace", newline="\n") as lines:  # noqa: PTH123
+        return dict(filter(None, map(parse, lines)))
+
+
+def of_first_mapping(tid: int) -> Policy | None:
+    """The first of :func:`of_mappings`. The kernel walks a mapping only when its line is needed
+    (fs/seq_file.c, seq_read_iter), so we read no more than the policy."""
+    fd = os.open(f"/proc/{tid}/numa_maps", os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        text = os.read(fd, len("00400000 bind:0"))
+        while not _PAST_POLICY.match(text) and (more := os.read(fd, 1)):
+            text += more
+    finally:
+        os.close(fd)
+    found = parse(text.decode(errors="replace"))
+    return found[1] if found else None
+
+
+def mask(policy: Policy) -> list[int]:
+    """Its nodes as the kernel's words."""
+    bits = sum(1 << node for node in set(policy.nodes))
+    return [bits >> at & (1 << 64) - 1 for at in range(0, MOST_NODES, 64)]
+
+
+@contextmanager
+def following(policy: Policy) -> Iterator[None]:
+    """Meanwhile the calling thread has this policy, if the kernel lets it."""
+    mode, nodes, size = ctypes.c_int(), _Mask(), ctypes.c_ulong(MOST_NODES + 1)
+    get, put, none = call_number("get_mempolicy"), call_number("set_mempolicy"), ctypes.c_ulong(0)
+    known = not _LIBC.syscall(get, ctypes.byref(mode), nodes, size, none, none)
+    changed = known and not _LIBC.syscall(put, policy.mode, _Mask(*mask(policy)), size)
+    try:
+        yield
+    finally:
+        if changed:
+            _LIBC.syscall(put, mode, nodes, size)

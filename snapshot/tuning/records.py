@@ -1,0 +1,114 @@
+"""A tree's tuning, as its metadata holds it. None always means "as inherited"."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from typing import Any
+
+MOST_CPUS, MOST_NODES = 8192, 1024
+"""The kernel's largest NR_CPUS and MAX_NUMNODES."""
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    """A NUMA memory policy."""
+
+    mode: int = 0
+    """With its flags, as in set_mempolicy(2)."""
+    nodes: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Allocation:
+    """What a tree was given by whoever started it."""
+
+    cpus: tuple[int, ...]
+    """In the order of NUMA nodes and cores, so that neighbours here are neighbours in the machine."""
+    cpu_nodes: tuple[int, ...]
+    """The NUMA node of each of them."""
+    nodes: tuple[int, ...]
+    """The NUMA nodes whose memory it may use."""
+
+
+@dataclass(frozen=True, slots=True)
+class Threads:
+    """Threads of one process that are tuned alike."""
+
+    tids: tuple[int, ...] = ()
+    cpus: tuple[int, ...] | None = None
+    policy: Policy | None = None
+    io_priority: int | None = None
+    timer_slack: int | None = None
+    """Nanoseconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class Range:
+    """Memory with a policy of its own (mbind(2))."""
+
+    start: int
+    end: int
+    policy: Policy
+
+
+@dataclass(frozen=True, slots=True)
+class TcpOptions:
+    """Of the socket at a descriptor."""
+
+    fd: int
+    user_timeout: int | None = None
+    notsent_lowat: int | None = None
+    congestion: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Process:
+    """Its ids are those of the job's pid namespace."""
+
+    pid: int
+    threads: tuple[Threads, ...] = ()
+    ranges: tuple[Range, ...] = ()
+    coredump_filter: int | None = None
+    sockets: tuple[TcpOptions, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Tuning:
+    """The processes of a tree that differ from what they inherited."""
+
+    allocation: Allocation
+    processes: tuple[Process, ...]
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self, dict_factory=lambda pairs: {k: _plain(v) for k, v in pairs if v is not None})
+
+    @classmethod
+    def from_json(cls, document: Mapping[str, Any]) -> Tuning:
+        """The document must have been validated."""
+        allocation = Allocation(**{name: tuple(ids) for name, ids in document["allocation"].items()})
+        return cls(allocation, tuple(map(_process, document["processes"])))
+
+
+def _plain(value: object) -> object:
+    return list(value) if isinstance(value, tuple) else value
+
+
+def _policy(told: Mapping[str, Any]) -> Policy:
+    return Policy(told["mode"], tuple(told["nodes"]))
+
+
+def _process(told: Mapping[str, Any]) -> Process:
+    threads = (
+        Threads(
+            tuple(one["tids"]),
+            tuple(one["cpus"]) if "cpus" in one else None,
+            _policy(one["policy"]) if "policy" in one else None,
+            one.get("io_priority"),
+            one.get("timer_slack"),
+        )
+        for one in told["threads"]
+    )
+    ranges = (Range(one["start"], one["end"], _policy(one["policy"])) for one in told["ranges"])
+    sockets = tuple(TcpOptions(**one) for one in told["sockets"])
+    return Process(told["pid"], tuple(threads), tuple(ranges), told.get("coredump_filter"), sockets)

@@ -1,0 +1,209 @@
+"""Giving a restored tree its tuning, within the new allocation."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import subprocess
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.architecture import call_number, sve_bits
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.kernel.vm_io import Piece
+from cw_snapshot.snapshot.memory.pages import ProcessSink
+from cw_snapshot.snapshot.native import program
+from cw_snapshot.snapshot.tuning import allocations, fitting, policies, tcp_options
+from cw_snapshot.snapshot.tuning.records import Policy, Process, Threads, Tuning
+from cw_snapshot.snapshot.tuning.survey import IOPRIO_OF_THREAD
+
+Write = Callable[[int, Sequence[Piece]], None]
+_LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+class NumaPolicyFailedError(CwError):
+    """Setting the job's NUMA policies failed in the middle: {why}. The half-made tree was removed.
+
+    Fix: restore again, and let nothing signal or trace the job meanwhile.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+class RestoredTuning:
+    """The tuning of one tree on this node.
+
+    :param metadata: the tree's, or its outline.
+    :param giver: the process whose CPUs and NUMA nodes the tree gets, if not ours: a container's
+        placeholder, or an ordinary user's command.
+    """
+
+    def __init__(self, metadata: Mapping[str, Any], giver: int = 0) -> None:
+        try:
+            self._cpus, nodes = os.sched_getaffinity(giver), allocations.nodes_of(giver or os.getpid())
+        except (ProcessLookupError, procfs.ProcessGoneError):  # a restore outlives its caller
+            self._cpus, nodes = os.sched_getaffinity(0), allocations.nodes_of(os.getpid())
+        self._giver = giver
+        self._processes: dict[int, Process] = {}
+        self._node_of: dict[int, int] = {}
+        self.findings: list[Finding] = []
+        """Warnings about what can't be restored here."""
+        if "tuning" in metadata:
+            new = allocations.describe(self._cpus, nodes)
+            fitted, self.findings = fitting.fit(
+                Tuning.from_json(metadata["tuning"]), new, sve=bool(sve_bits())
+            )
+            self._processes = {process.pid: process for process in fitted}
+            if len(new.nodes) > 1:
+                self._node_of = dict(zip(new.cpus, new.cpu_nodes, strict=False))
+
+    def write(self, pid: int, write: Write, pieces: Sequence[Piece]) -> None:
+        """Write pages of a process to the NUMA nodes where it would have put them.
+
+        A page that we write for it follows our own thread's policy (mm/mempolicy.c, get_vma_policy).
+        """
+        if (process := self._processes.get(pid)) is None:
+            write(pid, pieces)
+            return
+        usual, parts = self._usual(process), defaultdict[Policy | None, list[Piece]](list)
+        for policy, piece in _cut(process, pieces):
+            parts[policy or usual].append(piece)
+        for policy, some in parts.items():
+            with policies.following(_without_oom(policy)) if policy else nullcontext():
+                write(pid, some)
+
+    def _usual(self, process: Process) -> Policy | None:
+        """The main thread's policy, or else the node to which it is pinned."""
+        main = next((one for one in process.threads if process.pid in one.tids), Threads())
+        if main.policy and main.policy.nodes:
+            return main.policy
+        nodes = {self._node_of[cpu] for cpu in main.cpus or () if cpu in self._node_of}
+        return Policy(policies.PREFER, tuple(nodes)) if len(nodes) == 1 else None
+
+    def apply(self, init: int, tree: Tree, limit: timedelta) -> list[str]:
+        """Tune a tree that criu has released, and that is still stopped. Returns notes for the user.
+
+        :raises NumaPolicyFailedError: a thread may have been left changed.
+        """
+        failed: dict[str, str] = {}
+        calls: list[str] = []
+        with suppress(OSError, procfs.ProcessGoneError):
+            if self._giver and os.sched_getaffinity(init) != self._cpus:  # they have inherited ours
+                for tid in (init, *(tid for m in tree.living for tid in procfs.thread_ids(m.pid))):
+                    os.sched_setaffinity(tid, self._cpus)
+        for member in tree.living:
+            if process := self._processes.get(member.ns_pid):
+                tids = {procfs.ns_pid(tid): tid for tid in procfs.thread_ids(member.pid)}
+                for what, change in _changes(process, member.pid, tids):
+                    try:
+                        change()
+                    except OSError as error:
+                        failed.setdefault(what, f"pid {process.pid}: {error.strerror}")
+                calls += _calls(process, member.pid, tids)
+        if calls and not sve_bits() and (why := _set_policies(calls, tree, limit)):
+            failed["NUMA policy"] = why
+        return [f"the job's {what} could not be restored ({why})" for what, why in failed.items()]
+
+
+class PlacingSink:
+    """A process's sink, whose pages go where :meth:`RestoredTuning.write` puts them."""
+
+    def __init__(self, tuning: RestoredTuning, pid: int, sink: ProcessSink) -> None:
+        self._write = partial(tuning.write, pid, lambda _, pieces: sink.write(pieces))
+        self._sink = sink
+
+    def write(self, pieces: Sequence[Piece]) -> None:
+        self._write(pieces)
+
+    def zero(self, start: int, nbytes: int) -> None:
+        self._sink.zero(start, nbytes)
+
+
+def _cut(process: Process, pieces: Sequence[Piece]) -> Iterator[tuple[Policy | None, Piece]]:
+    """The pieces, cut at the ends of the ranges, each with its range's policy."""
+    ranges = process.ranges
+    for start, data in pieces:
+        at, end = start, start + len(data)
+        while at < end:
+            index = bisect_right(ranges, at, key=lambda r: r.end)
+            policy, stop = None, end
+            if index < len(ranges) and (one := ranges[index]).end > at:
+                policy, stop = (one.policy, one.end) if one.start <= at else (None, one.start)
+            stop = min(stop, end)
+            yield policy, (at, memoryview(data)[at - start : stop - start])
+            at = stop
+
+
+def _without_oom(policy: Policy) -> Policy:
+    """If a node is full, a page elsewhere is better than the OOM killer."""
+    if policy.mode & policies.MODE_BITS != policies.BIND:
+        return policy
+    return replace(policy, mode=policies.PREFER if len(policy.nodes) == 1 else policies.PREFER_MANY)
+
+
+def _changes(
+    process: Process, pid: int, tids: Mapping[int, int]
+) -> Iterator[tuple[str, Callable[[], object]]]:
+    """All that can be set from outside."""
+    if process.coredump_filter is not None:
+        yield "coredump filter", partial(_put, pid, "coredump_filter", process.coredump_filter)
+    for options in process.sockets:
+        yield "TCP options", partial(tcp_options.put, pid, options)
+    for one in process.threads:
+        for tid in filter(None, map(tids.get, one.tids)):
+            if one.cpus:
+                yield "CPU affinity", partial(os.sched_setaffinity, tid, one.cpus)
+            if one.io_priority is not None:
+                yield "I/O priority", partial(_set_io_priority, tid, one.io_priority)
+            if one.timer_slack is not None:
+                yield "timer slack", partial(_put, tid, "timerslack_ns", one.timer_slack)
+
+
+def _put(tid: int, name: str, value: int) -> None:
+    (procfs.PROC / str(tid) / name).write_text(str(value))
+
+
+def _set_io_priority(tid: int, priority: int) -> None:
+    if _LIBC.syscall(call_number("ioprio_set"), IOPRIO_OF_THREAD, tid, priority):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def _calls(process: Process, pid: int, tids: Mapping[int, int]) -> list[str]:
+    """Lines for criu_cow_c/mempolicy.c: only a thread itself can set a policy."""
+    wanted = [(pid, r.start, r.end - r.start, r.policy) for r in process.ranges]
+    wanted += [
+        (tids[t], 0, 0, one.policy) for one in process.threads if one.policy for t in one.tids if t in tids
+    ]
+    if not wanted:
+        return []
+    code = next((m.start for m in procfs.mappings(pid) if m.perms == "r-xp" and m.inode), 0)
+    return [
+        " ".join(map(str, (tid, code, start, size, policy.mode, *policies.mask(policy))))
+        for tid, start, size, policy in wanted
+    ]
+
+
+def _set_policies(calls: Sequence[str], tree: Tree, limit: timedelta) -> str:
+    """Why the first call that failed did; empty if none did."""
+    command = [program("cw-mempolicy"), str(procfs.namespace(tree.root.pid, "pid"))]
+    try:
+        done = subprocess.run(
+            command,
+            input="\n".join(calls),
+            stdout=subprocess.PIPE,
+            text=True,
+            timeout=limit.total_seconds(),
+            check=True,
+        )
+    except subprocess.SubprocessError as error:
+        raise NumaPolicyFailedError(why=str(error).rstrip(".")) from error
+    return done.stdout.partition("\n")[0]

@@ -1,0 +1,103 @@
+"""Options of TCP sockets that criu drops (tcp(7)), read and set through copies of the job's descriptors."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.network.spaces import network_of
+from cw_snapshot.snapshot.tuning.records import TcpOptions
+
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_NAME_BYTES = 16
+"""TCP_CA_NAME_MAX."""
+
+
+@contextmanager
+def _borrowed(pid: int, fd: int) -> Iterator[int]:
+    """No socket object: making one can set O_NONBLOCK, which the job's descriptor shares."""
+    copy = procfs.copy_of(pid, fd)
+    try:
+        yield copy
+    finally:
+        os.close(copy)
+
+
+def _get(fd: int, name: int) -> bytes:
+    """Empty unless it is a TCP socket."""
+    value, size = ctypes.create_string_buffer(_NAME_BYTES), ctypes.c_uint(_NAME_BYTES)
+    failed = _LIBC.getsockopt(fd, socket.SOL_TCP, name, value, ctypes.byref(size))
+    return b"" if failed else value.raw[: size.value]
+
+
+def _congestion(fd: int) -> str:
+    return _get(fd, socket.TCP_CONGESTION).partition(b"\0")[0].decode(errors="replace")
+
+
+def read(pid: int) -> dict[TcpOptions, int]:
+    """The sockets of a process that have options, each with its inode. Call it while the job runs."""
+    fds = [d.fd for d in procfs.descriptors(pid) if d.target.startswith("socket:[")]
+    if not fds:
+        return {}
+    with network_of(pid), socket.socket() as fresh:
+        usual = _congestion(fresh.fileno())
+    found = {}
+    for fd in fds:
+        with suppress(OSError), _borrowed(pid, fd) as copy:
+            if name := _congestion(copy):
+                timeout, unsent = (
+                    int.from_bytes(_get(copy, option), "little") or None
+                    for option in (socket.TCP_USER_TIMEOUT, socket.TCP_NOTSENT_LOWAT)
+                )
+                if (one := TcpOptions(fd, timeout, unsent, None if name == usual else name)) != TcpOptions(
+                    fd
+                ):
+                    found[one] = os.fstat(copy).st_ino
+    return found
+
+
+def dumped(folder: Path, ns_pid: int, seen: Mapping[TcpOptions, int]) -> tuple[TcpOptions, ...]:
+    """Those whose descriptor is still the same socket in criu's images."""
+    if not seen:
+        return ()
+    files = images.load(folder / "files.img", "fdinfo", "file_entry")
+    inodes = {entry.id: entry.isk.ino for entry in files if entry.HasField("isk")}
+    (ids,) = images.load(folder / f"ids-{ns_pid}.img", "core", "task_kobj_ids_entry")
+    table = folder / f"fdinfo-{ids.files_id}.img"
+    held = (
+        {e.fd: inodes.get(e.id) for e in images.load(table, "fdinfo", "fdinfo_entry")}
+        if table.exists()
+        else {}
+    )
+    return tuple(one for one, inode in seen.items() if held.get(one.fd) == inode)
+
+
+def put(pid: int, options: TcpOptions) -> None:
+    """:raises OSError: one can't be set."""
+    with _borrowed(pid, options.fd) as copy:
+        numbers = {
+            socket.TCP_USER_TIMEOUT: options.user_timeout,
+            socket.TCP_NOTSENT_LOWAT: options.notsent_lowat,
+        }
+        for name, number in numbers.items():
+            if number is not None:
+                _set(copy, name, number.to_bytes(4, "little"))
+        if (algorithm := options.congestion) and algorithm != _congestion(copy):
+            # For root the kernel would allow every algorithm, and load its module.
+            with network_of(pid):
+                allowed = (procfs.PROC / "sys/net/ipv4/tcp_allowed_congestion_control").read_text()
+            if algorithm not in allowed.split():
+                raise OSError(errno.EPERM, f"{algorithm!r} is not in net.ipv4.tcp_allowed_congestion_control")
+            _set(copy, socket.TCP_CONGESTION, algorithm.encode())
+
+
+def _set(fd: int, name: int, value: bytes) -> None:
+    if _LIBC.setsockopt(fd, socket.SOL_TCP, name, value, len(value)):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
