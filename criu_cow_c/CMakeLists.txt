@@ -3,6 +3,7 @@
 # a folder of its own because criu loads every .so of CRIU_LIBS_DIR.
 add_library(cw_cow MODULE mask_scan.c mask_read.c mask_ranges.c old_kernel.c vmflags.c timers.c links.c nft_context.c pending_trap.c criu_compat.c mptcp.c rlimits.c tty_queues.c plugin.c rewind.c shadow.c inject.c journal.c tasks.c env.c)
 target_sources(cw_cow PRIVATE orphans.c orphans_dump.c)
+target_sources(cw_cow PRIVATE unix_peers.c)
 set_target_properties(cw_cow PROPERTIES PREFIX "")
 install(TARGETS cw_cow LIBRARY DESTINATION cw_snapshot/native/criu-plugins)
 

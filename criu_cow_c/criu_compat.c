@@ -12,6 +12,7 @@
 #include "mptcp.h"
 #include "plugin.h"
 #include "sve.h"
+#include "unix_peers.h"
 
 #include <errno.h>
 #include <netinet/in.h>
@@ -24,6 +25,8 @@ __attribute__((visibility("default"))) int getsockopt(int fd, int level, int opt
 {
 	int saved = errno;
 
+	if (level == SOL_SOCKET && option == SO_SNDTIMEO) /* once for each socket that it dumps */
+		cw_note_peer_name(fd);
 	if (!syscall(SYS_getsockopt, fd, level, option, value, size)) {
 		if (level == SOL_SOCKET && option == SO_PROTOCOL && *size == sizeof(int) && cw_active() && cw_passes_for_tcp(fd))
 			*(int *)value = IPPROTO_TCP;

@@ -11,6 +11,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot import daemon_caches
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.criu.options import dump_environment, dump_options
 from cw_snapshot.snapshot.criu.session import (
@@ -79,6 +80,7 @@ class DumpSession:
             )
             started(session.pid)
             options = dump_options(root, images_fd, log_level=log_level)
+            options.external.extend(daemon_caches.external(folder))
             way.adapt(options)
             session.request("DUMP", options)
             on_error.pop_all()

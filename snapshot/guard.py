@@ -24,6 +24,7 @@ from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.phases import Limits, PauseTimes
+from cw_snapshot.snapshot.unix import backlog
 from cw_snapshot.snapshot.work_folder import (
     GUARD_FILE,
     WorkFolder,
@@ -317,6 +318,11 @@ def stop_guarded(tree: Tree, guard: Guard | None, limits: Limits, times: PauseTi
         else:
             times.mark("stopped")
             return stopped
+
+
+def stop_for_dump(tree: Tree, guard: Guard | None, limits: Limits, times: PauseTimes) -> Tree:
+    """:func:`stop_guarded`, when no data waits in a unix connection that the tree has not accepted."""
+    return backlog.stop(tree, lambda running: stop_guarded(running, guard, limits, times), limits)
 
 
 def recover(folder: Path) -> None:

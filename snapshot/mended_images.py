@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from cw_snapshot.snapshot import daemon_caches
 from cw_snapshot.snapshot.criu import orphans
 from cw_snapshot.snapshot.descriptors import posix_locks
 from cw_snapshot.snapshot.files import linked as linked_files
@@ -17,8 +18,13 @@ from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel.roots import Root
 from cw_snapshot.snapshot.kernel.tree import Member
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
+from cw_snapshot.snapshot.unix import imaged as unix_images
 
-_AT_LEISURE: tuple[Callable[[Path], list[Finding]], ...] = (timer_images.mend, lost_state.of_dump)
+_AT_LEISURE: tuple[Callable[[Path], list[Finding]], ...] = (
+    timer_images.mend,
+    lost_state.of_dump,
+    unix_images.mend,
+)
 _OF_OLDER_SNAPSHOTS: tuple[Callable[[Path], object], ...] = (timer_images.mend,)
 
 
@@ -26,6 +32,8 @@ def prepare(folder: Path, members: Sequence[Member]) -> None:
     """Before the pause: look up what criu or a repair will need during it."""
     linked_files.prepare(folder, members)
     watches.prepare(folder, members)
+    unix_images.prepare(folder)
+    daemon_caches.prepare(folder, members)
 
 
 def while_stopped(folder: Path, root: Root, members: Sequence[Member]) -> list[Finding]:
@@ -41,6 +49,7 @@ def while_stopped(folder: Path, root: Root, members: Sequence[Member]) -> list[F
 
 def at_leisure(folder: Path) -> list[Finding]:
     """When the job runs again, before the images are stored."""
+    daemon_caches.mend(folder)
     return [finding for mend in _AT_LEISURE for finding in mend(folder)]
 
 

@@ -295,6 +295,7 @@ class NodeRestore:
         skeleton.refuse_strays(layouts, self._pids)
         opened.check(self._pids)
         self._landing.rebuilt(self.launched.init, restored.root.pid)
+        self.notes += self._files.reconnect(self.images, self._pids)
         for pid, layout in layouts.items():
             self._sinks[pid] = ProcessSink(self._pids[pid], *layout)
         if self._staging:

@@ -23,6 +23,7 @@ from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root, as_its_user, as_ourselves
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
 from cw_snapshot.snapshot.libraries.restore import OldLibraries
+from cw_snapshot.snapshot.unix import collectors
 
 
 class RestoredFiles:
@@ -40,6 +41,7 @@ class RestoredFiles:
         self._root = root
         self._metadata = metadata
         self._redirect_to: Path | None = None
+        self._collectors: dict[int, bytes] = {}
         self._ghosts: list[Path] = []
         self._stand_ins: list[Path] = []
         self._changes: RestoredChanges | None = None
@@ -125,12 +127,17 @@ class RestoredFiles:
         notes += mended_images.before_restore(images, root)
         self._stand_ins = watches.stand_ins(images, root)
         place_restore.forget_modes(images)
+        self._collectors = collectors.disconnect(images)
         if isinstance(root, ContainerRoot):
             place_restore.resolve_socket_names(images, root)
 
     def opened(self, images: Path) -> OpenedFiles:
         """Check the names just before criu opens them."""
         return OpenedFiles(images, self.records, self._root)
+
+    def reconnect(self, images: Path, pids: Mapping[int, int]) -> list[str]:
+        """When criu has made the tasks; see :func:`.unix.collectors.reconnect`."""
+        return collectors.reconnect(images, self._collectors, pids, self._root)
 
     def abort(self) -> None:
         """Clean up after a failure, when criu is gone."""

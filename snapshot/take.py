@@ -33,7 +33,7 @@ from cw_snapshot.snapshot.descriptors import imaged, needs
 from cw_snapshot.snapshot.dump_session import DumpSession
 from cw_snapshot.snapshot.entering import Entrance, container_of, way_into
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.guard import Guard, claim, put_right, stop_guarded
+from cw_snapshot.snapshot.guard import Guard, claim, put_right, stop_for_dump
 from cw_snapshot.snapshot.image_streams import image_streams
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
@@ -211,7 +211,7 @@ class NodeTake:
 
     def stop(self) -> None:
         """Stop every task. If the tree does not stop in time, resume it and retry."""
-        self.tree = stop_guarded(self.tree, self._guard, self._limits, self.times)
+        self.tree = stop_for_dump(self.tree, self._guard, self._limits, self.times)
         self._stopped = True
 
     def skeleton(self) -> None:

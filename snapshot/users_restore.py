@@ -27,13 +27,12 @@ from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.trusted_paths import hold, look
 from cw_snapshot.snapshot.kernel_files.restore import RestoredKernelFiles
 from cw_snapshot.snapshot.restore import NodeRestore
+from cw_snapshot.snapshot.unix.imaged import EXTERNAL
 
 _KINDS = {"reg", "isk", "usk", "nlsk", "efd", "epfd", "sgfd", "tfd", "ify", "fifo", "pipe", "tty", "memfd"}
 """Of criu/images/fdinfo.proto: the descriptors that need no privilege."""
 _LINKED, _GHOST = 0, 1
 """criu/images/remap-file-path.proto."""
-_EXTERNAL = 1
-"""USK_EXTERN (criu/sk-unix.c): criu connects to it."""
 _MOUNT_SETATTR, _NOSYMFOLLOW, _AT_RECURSIVE, _AT_FDCWD, _CLONE_FS = 442, 0x200000, 0x8000, -100, 0x200
 
 
@@ -122,28 +121,24 @@ def _of_files(folder: Path, uid: int) -> Iterator[str]:
             remap.remap_type != _GHOST or not stat.S_ISREG(entry.reg.mode)
         ):
             yield f"{path} is deleted, and no plain file"
-        if (name := _path_of(entry.usk)) and (
-            why := socket_risk(name, uid, bool(entry.usk.uflags & _EXTERNAL))
-        ):
+        if (name := _path_of(entry.usk)) and (why := socket_risk(name, uid)):
             yield f"the unix socket {name} {why}"
 
 
 def _path_of(usk: Any) -> Path | None:
+    """The path that criu binds. We connect to those outside ourselves, as the user."""
     name = bytes(usk.name).partition(b"\0")[0]
-    return Path(os.fsdecode(usk.name_dir), os.fsdecode(name)) if name else None
+    return Path(os.fsdecode(usk.name_dir), os.fsdecode(name)) if name and not usk.uflags & EXTERNAL else None
 
 
-def socket_risk(path: Path, uid: int, external: bool) -> str:
-    """Why root must not unlink and bind this name for a user, or connect to it; else empty."""
+def socket_risk(path: Path, uid: int) -> str:
+    """Why root must not unlink and bind this name for a user; else empty."""
     if not path.is_absolute() or ".." in path.parts or str(path).replace("//", "/").startswith(KERNEL_S_OWN):
         return "has no plain path"
     folder, now = _seen(path.parent), _seen(path)
     own_folder = folder is None or (stat.S_ISDIR(folder.st_mode) and folder.st_uid == uid)
     if not all(map(_is_firm, path.parent.parents)) or not (own_folder or _is_firm(path.parent)):
         return "is below a link, or a folder that users can replace; /tmp/FOLDER and a home folder are safe"
-    if external:
-        public = not own_folder and now and now.st_uid == 0 and now.st_mode & stat.S_IWOTH
-        return "" if public else "is outside the job, and no public one of root's"
     if folder and not own_folder and not folder.st_mode & stat.S_IWOTH:
         return "is in a folder of root's"
     return f"has a name that belongs to uid {now.st_uid} now" if now and now.st_uid != uid else ""
@@ -174,7 +169,7 @@ def _disarm(folder: Path, on_disk: Path) -> dict[Path, tuple[int, int]]:
             in_memory = absolute(entry.reg.name).startswith("/dev/shm/")
             entry.reg.name = str((folder.resolve() if in_memory else on_disk) / f"deleted.{entry.id}")
         elif (path := _path_of(entry.usk)) and entry.usk.HasField("file_perms"):
-            if not (entry.usk.deleted or entry.usk.uflags & _EXTERNAL):
+            if not entry.usk.deleted:
                 sockets[path] = entry.usk.file_perms.gid, entry.usk.file_perms.mode
             entry.usk.ClearField("file_perms")
     images.store(folder / "files.img", entries)

@@ -75,7 +75,12 @@ UDP = _row("UDP socket", "its address, port and interface", _PORTS, _NODE)
 RAW = _row("raw, ping or packet socket", "its interface", _NODE)
 NETLINK = _row("netlink socket")
 UNIX = _row(
-    "unix socket", "its path or abstract name; its peer", _PLACES, _NODE, "preflight/socket_findings.py"
+    "unix socket",
+    "its path or abstract name; without its peer it is closed",
+    _PLACES,
+    _NODE,
+    "unix/findings.py",
+    "unix/collectors.py",
 )
 MEMORY = _row("private anonymous memory, heap, stack")
 HUGE = _row("hugetlb memory", "free huge pages", _NODE)

@@ -273,6 +273,11 @@ def copy_of(pid: int, fd: int) -> int:
         os.close(process)
 
 
+def mount_id(fd: int) -> int:
+    """The id of the mount through which one of our descriptors was opened (proc_pid_fdinfo(5))."""
+    return int(_read(f"/proc/self/fdinfo/{fd}").partition(b"mnt_id:")[2].split()[0])
+
+
 def blocked_calls(pid: int) -> Iterator[tuple[int, list[int]]]:
     """Each thread that sleeps in a system call, with the call's number and six arguments; none when the
     process has exited."""

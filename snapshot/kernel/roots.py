@@ -11,7 +11,7 @@ import ctypes
 import os
 import struct
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -90,14 +90,19 @@ def as_its_user(root: Root, work: Callable[[], _T]) -> _T:
     uid, gid, groups = root.user
 
     def demoted() -> _T:
-        failed = _LIBC.syscall(_SETGROUPS, len(groups), (ctypes.c_uint * len(groups))(*groups))
-        _set_ids(uid, gid)
-        if failed or _set_ids(uid, gid) != (uid, gid):  # setfsuid(2) reports no errors
-            raise PermissionError(f"acting as uid {uid} needs CAP_SETUID and CAP_SETGID")
+        act_as(uid, gid, groups)
         return work()
 
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(demoted).result()
+
+
+def act_as(uid: int, gid: int, groups: Sequence[int]) -> None:
+    """Give this thread a user's file permissions, for good."""
+    failed = _LIBC.syscall(_SETGROUPS, len(groups), (ctypes.c_uint * len(groups))(*groups))
+    _set_ids(uid, gid)
+    if failed or _set_ids(uid, gid) != (uid, gid):  # setfsuid(2) reports no errors
+        raise PermissionError(f"acting as uid {uid} needs CAP_SETUID and CAP_SETGID")
 
 
 @contextmanager

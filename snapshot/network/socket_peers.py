@@ -1,12 +1,11 @@
 """The other ends of a tree's sockets: a snapshot holds one end only of a connection to outside.
 
-Sources: proc_net_tcp (Documentation/networking/proc_net_tcp.rst) and sock_diag(7), unix_diag.
+Source: Documentation/networking/proc_net_tcp.rst.
 """
 
 from __future__ import annotations
 
 import os
-import socket
 import struct
 from collections.abc import Collection, Iterator
 from contextlib import suppress
@@ -21,17 +20,6 @@ _ESTABLISHED = {"01", "04", "05", "08"}
 """States of /proc/net/tcp with a living other end: established, fin-wait-1 and -2, close-wait."""
 
 _LISTEN = "0A"
-
-_SOCK_DIAG_BY_FAMILY = 20
-_NLM_F_REQUEST_DUMP = 0x301
-_NLMSG_DONE, _NLMSG_ERROR = 3, 2
-_UDIAG_SHOW_PEER = 0x4
-_UNIX_DIAG_PEER = 2
-_HEADER = struct.Struct("=IHHII")
-_REQUEST = struct.Struct("=BBHIIIII")
-_MESSAGE = struct.Struct("=BBBBIII")
-_ATTRIBUTE = struct.Struct("=HH")
-_NETLINK_SOCK_DIAG = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,37 +94,6 @@ def tcp_to_outside(pid: int, ours: Collection[int]) -> list[TcpConnection]:
     return [c for c in found if c.inode in ours and (c.remote, c.local) not in inside]
 
 
-def unix_peers() -> dict[int, int]:
-    """Inode of the other end of each connected unix socket of our network namespace, by inode."""
-    request = _REQUEST.pack(socket.AF_UNIX, 0, 0, 0xFFFFFFFF, 0, _UDIAG_SHOW_PEER, 0xFFFFFFFF, 0xFFFFFFFF)
-    size = _HEADER.size + len(request)
-    peers: dict[int, int] = {}
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as sock:
-        sock.settimeout(5)
-        sock.send(_HEADER.pack(size, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST_DUMP, 1, 0) + request)
-        while True:
-            data = sock.recv(1 << 16)
-            at = 0
-            while at + _HEADER.size <= len(data):
-                length, kind, _, _, _ = _HEADER.unpack_from(data, at)
-                if kind in (_NLMSG_DONE, _NLMSG_ERROR):
-                    return peers
-                inode = _MESSAGE.unpack_from(data, at + _HEADER.size)[4]
-                if peer := _peer(data[at + _HEADER.size + _MESSAGE.size : at + length]):
-                    peers[inode] = peer
-                at += -(-length // 4) * 4
-
-
-SOCK_STREAM = 1
-
-
-def unix_sockets(pid: int) -> dict[int, int]:
-    """The type of each unix socket of a process's network namespace, by inode."""
-    lines = (PROC / str(pid) / "net" / "unix").read_text(errors="replace").splitlines()[1:]
-    rows = (line.split() for line in lines)
-    return {int(words[6]): int(words[4], 16) for words in rows}
-
-
 _ACCEPTS = 0x10000
 """__SO_ACCEPTCON (net/unix/af_unix.c, unix_seq_show)."""
 
@@ -146,13 +103,3 @@ def unix_listeners(pid: int) -> set[str]:
     lines = os.fsdecode((PROC / str(pid) / "net" / "unix").read_bytes()).split("\n")[1:]
     rows = (line.split(maxsplit=7) for line in lines)
     return {words[7] for words in rows if len(words) == 8 and int(words[3], 16) & _ACCEPTS}
-
-
-def _peer(attributes: bytes) -> int:
-    at = 0
-    while at + _ATTRIBUTE.size <= len(attributes):
-        length, kind = _ATTRIBUTE.unpack_from(attributes, at)
-        if kind == _UNIX_DIAG_PEER:
-            return int.from_bytes(attributes[at + 4 : at + 8], "little")
-        at += max(-(-length // 4) * 4, 4)
-    return 0

@@ -33,6 +33,7 @@ from cw_snapshot.snapshot.preflight import (
     headroom,
     kernel_file_findings,
     orphan_findings,
+    outside_writers,
     short_transfers,
     socket_findings,
     surroundings,
@@ -89,6 +90,7 @@ def inspect(
         findings += container_stdio.survey(tree, container.init).findings
     findings += orphan_findings.findings(tree)
     findings += socket_findings.lasting_findings(tree, facts)
+    findings += outside_writers.findings(facts)
     findings += terminals.findings(facts)
     findings += headroom.findings(tree, job, goes_on=goes_on)
     return sorted(findings, key=lambda f: -f.severity)

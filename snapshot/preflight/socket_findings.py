@@ -13,19 +13,13 @@ from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts, gather
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.network import mptcp
-from cw_snapshot.snapshot.network.socket_peers import (
-    SOCK_STREAM,
-    tcp_connections,
-    tcp_to_outside,
-    unix_peers,
-    unix_sockets,
-)
-from cw_snapshot.snapshot.network.spaces import network_of
+from cw_snapshot.snapshot.network.socket_peers import tcp_connections, tcp_to_outside
+from cw_snapshot.snapshot.unix import findings as unix
 
 _OTHER_DESCRIPTORS = 384
 """criu holds a descriptor of every connected TCP socket, up to 252 more while it fetches them
 (criu/parasite-syscall.c), and its own."""
-_OUTSIDE = "unix-outside"
+_OUTSIDE = (unix.REFUSED, unix.CLOSED)
 _LOOKS, _BETWEEN_LOOKS = 3, timedelta(milliseconds=100)
 
 
@@ -34,18 +28,18 @@ def lasting_findings(tree: Tree, facts: Sequence[ProcessFacts]) -> list[Finding]
     several looks: its other end may belong to a worker that was forked, or is exiting, while we look."""
     found = list(findings(tree, facts))
     for _ in range(_LOOKS - 1):
-        if not any(finding.code == _OUTSIDE for finding in found):
+        if not any(finding.code in _OUTSIDE for finding in found):
             break
         time.sleep(_BETWEEN_LOOKS.total_seconds())
         with suppress(trees.TreeGoneError, OSError):
             tree = trees.find(tree.root.pid)
-            again = set(map(_other_end, findings(tree, gather(tree))))
-            found = [finding for finding in found if finding.code != _OUTSIDE or _other_end(finding) in again]
+            again = set(map(_socket, findings(tree, gather(tree))))
+            found = [one for one in found if one.code not in _OUTSIDE or _socket(one) in again]
     return found
 
 
-def _other_end(finding: Finding) -> str:
-    return finding.evidence.rpartition(" -> ")[2]
+def _socket(finding: Finding) -> str:
+    return finding.evidence.rpartition(" ")[2]
 
 
 def findings(tree: Tree, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
@@ -76,16 +70,4 @@ def findings(tree: Tree, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
             "a connection to a process outside the job: after a restore it is reset",
             f"{holder[connection.inode]} {connection}",
         )
-    peers = {}
-    with suppress(PermissionError), network_of(tree.root.pid):  # criu itself refuses any that we miss
-        peers = unix_peers()
-    kinds = unix_sockets(tree.root.pid)
-    for inode, peer in peers.items():
-        if inode in holder and peer not in holder and kinds.get(inode) == SOCK_STREAM:
-            yield Finding(
-                _OUTSIDE,
-                Severity.REFUSAL,
-                "a unix connection to a process outside the job can't be dumped",
-                f"{holder[inode]} -> socket:[{peer}]",
-                "close it before the take, or start the other process as part of the job",
-            )
+    yield from unix.findings(tree.root.pid, facts)

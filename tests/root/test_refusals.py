@@ -105,18 +105,6 @@ def test_sysv_shared_memory_of_a_job_is_its_own(engine: Engine, built: dict[str,
     assert lines == list(range(lines[0], lines[0] + len(lines)))
 
 
-def test_a_unix_connection_to_the_outside_is_refused(engine: Engine) -> None:
-    path = str(engine.folder / "socket")
-    with socket.socket(socket.AF_UNIX) as server:
-        server.bind(path)
-        server.listen()
-        code = f"import socket, time; s = socket.socket(socket.AF_UNIX); s.connect({path!r})\n"
-        engine.job("client", [sys.executable, "-u", "-c", code + COUNT])
-        accepted, _ = server.accept()
-        with accepted:
-            refused(engine, "client", "unix", "fd 3", f"pid {engine.root('client')}")
-
-
 def test_a_tcp_connection_to_the_outside_is_told(engine: Engine) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]

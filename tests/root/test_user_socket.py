@@ -195,10 +195,9 @@ def test_criu_follows_no_link_that_appears_after_the_checks(
 
 def test_where_root_binds_sockets_for_a_user(home: Path, lasting: Path) -> None:
     (home / "of-root").touch()
-    assert not socket_risk(home / "new", NOBODY, False)
-    assert socket_risk(home / "new", NOBODY, True)
+    assert not socket_risk(home / "new", NOBODY)
     for path in (home / "of-root", home / "deeper/new", home / "../new", lasting / "new", Path("//proc/9/x")):
-        assert socket_risk(path, NOBODY, False), path
+        assert socket_risk(path, NOBODY), path
 
 
 @pytest.mark.parametrize("old_kernel", [False, True])

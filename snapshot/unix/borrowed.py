@@ -1,0 +1,22 @@
+"""Using a socket of the job from outside."""
+
+from __future__ import annotations
+
+import os
+import socket
+
+from cw_snapshot.snapshot.kernel import procfs
+
+
+def borrow(pid: int, fd: int) -> socket.socket:
+    """A copy of a process's descriptor of a unix socket; the caller closes it.
+
+    :raises OSError: it is closed, or no socket.
+    """
+    copy = procfs.copy_of(pid, fd)
+    try:
+        # With this flag Python leaves O_NONBLOCK alone, which the job shares, whatever its default timeout.
+        return socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, copy)
+    except OSError:
+        os.close(copy)
+        raise

@@ -1,0 +1,112 @@
+"""Preflight's rules about unix sockets whose other end is outside the job."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import struct
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
+from cw_snapshot.snapshot.network.spaces import network_of
+from cw_snapshot.snapshot.unix import diag
+from cw_snapshot.snapshot.unix.borrowed import borrow
+from cw_snapshot.snapshot.unix.diag import UnixSocket
+
+REFUSED, CLOSED = "unix-outside", "unix-closed"
+"""The codes of the findings."""
+
+_RECONNECTING = re.compile(
+    r"/var/lib/sss/pipes/nss|/dev/log|/var/lib/samba/winbindd_privileged/pipe|/tmp/\.winbindd/pipe"
+    r"|(/var)?/run/(nscd/socket|nslcd/socket|(samba/)?winbindd/pipe|munge/munge\.socket\.2"
+    r"|systemd/(userdb/[^/]+|resolve/io\.systemd\.Resolve|journal/(dev-log|syslog)))"
+)
+"""Name and log services whose client libraries connect for each request, or again when they find the
+connection closed."""
+_BOTH_WAYS = 3
+_CREDENTIALS = struct.Struct("=iII")
+_IN_FLIGHT = re.compile(r"^scm_fds:\s*[1-9]", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class Outside:
+    """A socket of the job that is connected to another process."""
+
+    end: UnixSocket
+    holder: str
+    """Process and descriptor."""
+    stdio: bool = False
+    peer_name: bytes = b""
+    program: str = ""
+    """The process that listened or connected there, if we can see it."""
+    descriptors_in_flight: bool = False
+
+
+def judge(one: Outside) -> Finding | None:
+    """What the user must know about such a connection."""
+    end, name = one.end, diag.name_text(one.peer_name)
+    client = f"a client of {diag.name_text(end.name)}" if end.name else ""
+    peer = " ".join(filter(None, (name or client, one.program and f"({one.program})")))
+    evidence = f"{one.holder} -> {peer or 'its other end'}, socket:[{end.inode}]"
+
+    def refuse(why: str, fix: str) -> Finding:
+        what = f"a unix connection to a process outside the job can't be dumped: {why}"
+        return Finding(REFUSED, Severity.REFUSAL, what, evidence, fix)
+
+    if end.type == socket.SOCK_DGRAM and name:
+        return None
+    if one.stdio:
+        return refuse(
+            "it is stdin, stdout or stderr",
+            "start the job with `cw-snapshot run`, or redirect them to files or pipes",
+        )
+    if not (name or end.name):
+        return refuse(
+            "it is one of a socket pair, which the job could not open again",
+            "close it before the take, or start the other process as part of the job",
+        )
+    if one.descriptors_in_flight:
+        return refuse("descriptors wait in it", "let the job receive them before the take")
+    if _RECONNECTING.fullmatch(name) and not (end.unread or end.unsent):
+        return None
+    what = "a unix connection to a process outside the job: after a restore the job finds it closed"
+    fix = "make sure that the job reconnects and survives SIGPIPE, or start the other process as part of it"
+    return Finding(CLOSED, Severity.WARNING, what, evidence, fix)
+
+
+def findings(viewer: int, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
+    """:param viewer: a process of the network namespace in which the sockets were made."""
+    holders: dict[int, list[tuple[ProcessFacts, int]]] = {}
+    for process in facts:
+        for d in process.descriptors:
+            if d.target.startswith("socket:["):
+                holders.setdefault(int(d.target[8:-1]), []).append((process, d.fd))
+    ours: dict[int, UnixSocket] = {}
+    with suppress(PermissionError), network_of(viewer):  # criu has no more rights than we
+        ours = diag.listed(only=holders)
+    waiting = {client for one in ours.values() for client in one.waiting}
+    for end in ours.values():
+        stream = end.type != socket.SOCK_DGRAM and end.state == diag.ESTABLISHED
+        unaccepted_outside = stream and end.shutdown != _BOTH_WAYS and end.inode not in waiting
+        if (end.peer not in holders) if end.peer else unaccepted_outside:
+            process, fd = min(holders[end.inode], key=lambda holder: holder[1])
+            with suppress(OSError):  # closed meanwhile
+                if finding := judge(_inspect(end, process, fd)):
+                    yield finding
+
+
+def _inspect(end: UnixSocket, process: ProcessFacts, fd: int) -> Outside:
+    pid = process.member.pid
+    with borrow(pid, fd) as held:
+        name = os.fsencode(held.getpeername())
+        peer = _CREDENTIALS.unpack(held.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+    program = ""
+    with suppress(procfs.ProcessGoneError):
+        program = f"{procfs.read_stat(peer[0]).comm}, pid {peer[0]}" if peer[0] else ""
+    in_flight = _IN_FLIGHT.search(procfs.fdinfo(pid, fd)) is not None
+    return Outside(end, f"{process.who} fd {fd}", fd <= 2, name, program, in_flight)

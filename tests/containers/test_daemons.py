@@ -1,0 +1,53 @@
+"""A container's job and the node's daemons, whose sockets and caches come in through volumes."""
+
+from __future__ import annotations
+
+import socket
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.snapshot.runtimes import finding
+from tests.containers.test_entering import WAITS, into, start
+from tests.daemons import ask, collector
+from tests.engine import Engine
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture
+def folder() -> Iterator[Path]:
+    """One that a sandbox can mount at the same path."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as made:
+        yield Path(made)
+
+
+@pytest.mark.parametrize("kind", ["podman", "bubblewrap"])
+def test_sockets_and_caches(engine: Engine, folder: Path, kind: str, request: pytest.FixtureRequest) -> None:
+    runtime = request.getfixturevalue(kind)
+    folder.chmod(0o777)
+    (folder / "lib/sss/mc").mkdir(parents=True)
+    (folder / "lib/sss/mc/passwd").write_bytes(b"x" * 8192)
+    volumes = f"{folder}:{folder}", f"{folder}/lib:/var/lib:ro"
+    session = ["setsid", "-w"] if kind == "bubblewrap" else []
+    old = start(runtime, [*session, "python3", "/jobs/evaluator.py", str(folder)], *volumes)
+    code = """line = socket.socket(socket.AF_UNIX); line.connect("daemon")
+log = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); log.connect("log")
+cache = mmap.mmap(os.open("/var/lib/sss/mc/passwd", os.O_RDONLY), 0, prot=mmap.PROT_READ)
+cache[:1]"""
+    with (
+        socket.create_server(str(folder / "daemon"), family=socket.AF_UNIX) as server,
+        collector(folder / "log"),
+    ):
+        (folder / "daemon").chmod(0o666)
+        assert ask(folder, code) == b"x"
+        with server.accept()[0]:
+            engine.ok("take", "--pid", str(finding.job_root(finding.of_pid(old.pid))), "job")
+    old.remove()
+    (folder / "lib/sss/mc/passwd").unlink()
+    with collector(folder / "log") as log:
+        engine.ok(*into(start(runtime, WAITS, *volumes)))
+        assert ask(folder, "line.recv(1), log.send(b'line'), cache[:1]") == (b"", 4, b"\0")
+        assert log.recv(9) == b"line"
