@@ -12,20 +12,21 @@ import os
 import re
 import stat
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.roots import of_process
 from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.trusted_paths import hold
 from cw_snapshot.snapshot.memory import family_images
 
-_CACHE = re.compile(
-    r"(/var/lib/sss/mc/(passwd|group|initgroups|sid)"
-    r"|((/var/(cache|db|lib)|(/var)?/run)/nscd/(passwd|group|hosts|services|netgroup|db\w{6})))"
-    r"( \(deleted\))?"
+_OF_SSSD = tuple(f"/var/lib/sss/mc/{name}" for name in ("passwd", "group", "initgroups", "sid"))
+_OF_NSCD = re.compile(
+    r"(/var/(cache|db|lib)|(/var)?/run)/nscd/(passwd|group|hosts|services|netgroup|db\w{6})"
 )
 _STALE_NSCD = struct.pack("=8xi28xi", 0x7FFFFFFF, 1)
 """glibc's database_pers_head (nscd/nscd-client.h). No running daemon and a timestamp of 0 make the next
@@ -42,25 +43,33 @@ _SEAL_SEAL = 1
 
 def is_cache(path: str) -> bool:
     """:param path: as /proc shows it."""
-    return _CACHE.fullmatch(path) is not None
+    path = path.removesuffix(" (deleted)")
+    return path in _OF_SSSD or _OF_NSCD.fullmatch(path) is not None
 
 
-def prepare(folder: Path, members: Iterable[Member]) -> None:
+def prepare(folder: Path, members: Sequence[Member]) -> None:
     """Before the pause: find the caches that a tree only reads.
 
     :param folder: where criu's images will be.
     """
     found: dict[str, tuple[str, int]] = {}
     written = set()
+
+    def add(path: str, link: Path) -> None:
+        key, seen = _identify(link)
+        if stat.S_ISREG(seen.st_mode):
+            found[key] = path, seen.st_size
+
     for member in members:
         with suppress(procfs.ProcessGoneError):
             for path, link in _links(member.pid):
                 with suppress(OSError):  # dropped meanwhile
-                    key, seen = _identify(link)
-                    if stat.S_ISREG(seen.st_mode):
-                        found[key] = path, seen.st_size
+                    add(path, link)
                     if link.lstat().st_mode & stat.S_IWUSR:  # the daemon itself is part of the job
                         written.add(path)
+    for path in _OF_SSSD:  # a process may map one until the stop
+        with suppress(OSError, procfs.ProcessGoneError), hold(path, of_process(members[0].pid)) as file:
+            add(path, file.path)
     found = {key: one for key, one in found.items() if one[0] not in written}
     if found:
         (folder / _NOTES).write_text(json.dumps(found))
@@ -111,6 +120,8 @@ def mend(folder: Path) -> None:
             entry.type = _MEMFD
             entry.ClearField("reg")
             replaced.add(entry.id)
+    if not replaced:
+        return
     images.store(folder / "files.img", entries)
     for table in folder.glob("fdinfo-*.img"):
         descriptors = images.load(table, "fdinfo", "fdinfo_entry")

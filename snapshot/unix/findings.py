@@ -28,6 +28,7 @@ _RECONNECTING = re.compile(
 )
 """Name and log services whose client libraries connect for each request, or again when they find the
 connection closed."""
+_CANNOT = "a unix connection to a process outside the job can't be dumped"
 _BOTH_WAYS = 3
 _CREDENTIALS = struct.Struct("=iII")
 _IN_FLIGHT = re.compile(r"^scm_fds:\s*[1-9]", re.MULTILINE)
@@ -55,8 +56,7 @@ def judge(one: Outside) -> Finding | None:
     evidence = f"{one.holder} -> {peer or 'its other end'}, socket:[{end.inode}]"
 
     def refuse(why: str, fix: str) -> Finding:
-        what = f"a unix connection to a process outside the job can't be dumped: {why}"
-        return Finding(REFUSED, Severity.REFUSAL, what, evidence, fix)
+        return Finding(REFUSED, Severity.REFUSAL, f"{_CANNOT}: {why}", evidence, fix)
 
     if end.type == socket.SOCK_DGRAM and name:
         return None
@@ -80,15 +80,19 @@ def judge(one: Outside) -> Finding | None:
 
 
 def findings(viewer: int, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
-    """:param viewer: a process of the network namespace in which the sockets were made."""
+    """:param viewer: a process of the job's network namespace."""
     holders: dict[int, list[tuple[ProcessFacts, int]]] = {}
     for process in facts:
         for d in process.descriptors:
             if d.target.startswith("socket:["):
                 holders.setdefault(int(d.target[8:-1]), []).append((process, d.fd))
-    ours: dict[int, UnixSocket] = {}
-    with suppress(PermissionError), network_of(viewer):  # criu has no more rights than we
-        ours = diag.listed(only=holders)
+    try:
+        with network_of(viewer):
+            ours = diag.listed(only=holders)
+    except PermissionError:  # criu has no more rights than we
+        return
+    for inode in holders.keys() - ours.keys():
+        yield from _about_unlisted(inode, *holders[inode][0])
     waiting = {client for one in ours.values() for client in one.waiting}
     for end in ours.values():
         stream = end.type != socket.SOCK_DGRAM and end.state == diag.ESTABLISHED
@@ -98,6 +102,21 @@ def findings(viewer: int, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
             with suppress(OSError):  # closed meanwhile
                 if finding := judge(_inspect(end, process, fd)):
                     yield finding
+
+
+def _about_unlisted(inode: int, process: ProcessFacts, fd: int) -> Iterator[Finding]:
+    """An accepted socket belongs to its client's network namespace (net/unix/af_unix.c,
+    unix_stream_connect), and criu looks only in the job's."""
+    with suppress(OSError):  # closed meanwhile
+        link = procfs.PROC / f"{process.member.pid}/fd/{fd}"
+        if os.getxattr(link, "system.sockprotoname").startswith(b"UNIX") and link.stat().st_ino == inode:
+            yield Finding(
+                REFUSED,
+                Severity.REFUSAL,
+                f"{_CANNOT}: it was made in another network namespace",
+                f"{process.who} fd {fd} -> socket:[{inode}]",
+                "close it before the take",
+            )
 
 
 def _inspect(end: UnixSocket, process: ProcessFacts, fd: int) -> Outside:

@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.snapshot import daemon_caches
+from cw_snapshot.snapshot.kernel import tree
 from tests.daemons import ask, command, stop_and_keep, warnings, with_private_mounts
 from tests.engine import Engine, eventually
 
@@ -53,6 +55,22 @@ users[:2] + hosts[:2]"""
             assert cycle % 2 and modulus and not (running or timestamp)
             if again:
                 stop_and_keep(engine)
+
+    with_private_mounts(work)
+
+
+def test_a_cache_that_is_mapped_just_before_the_stop(engine: Engine, lasting: Path) -> None:
+    def work() -> None:
+        (cache := Path("/var/lib/sss/mc/group")).parent.mkdir(parents=True)
+        cache.write_bytes(b"x" * 4096)
+        engine.job("job", command(lasting))
+        members = tree.find(engine.root("job")).living
+        for name in ("early", "late"):
+            (lasting / name).mkdir()
+            daemon_caches.prepare(lasting / name, members)
+            assert ask(lasting, f"groups = {MAP.format(f'os.open({str(cache)!r}, 0)')}\ngroups[:1]") == b"x"
+        (early,) = daemon_caches.external(lasting / "early")
+        assert [early] == daemon_caches.external(lasting / "late")
 
     with_private_mounts(work)
 

@@ -14,7 +14,7 @@ import pytest
 from tests.criu_variants import Variant, criu_of
 from tests.daemons import ask, collector, command, stop_and_keep, warnings
 from tests.engine import Engine
-from tests.mover import Job, Move
+from tests.mover import Job, Move, on
 from tests.users import Users
 
 pytestmark = pytest.mark.root
@@ -108,17 +108,21 @@ def test_what_no_job_could_open_again_is_refused(engine: Engine, lasting: Path) 
     with listen(lasting / "daemon") as server:
         start(engine, lasting, "a, b, c = (connect('daemon') for _ in range(3)); os.dup2(c.fileno(), 0)")
         ends = [server.accept()[0] for _ in range(3)] + [*socket.socketpair()]
+        with on(None):
+            ends.append(socket.socket(socket.AF_UNIX))
         try:
             for end in ends[:2]:
                 socket.send_fds(end, [b"x"], [ends[3].fileno()])
-            ask(lasting, "socket.recv_fds(a, 1, 1)[0]")
+            ask(lasting, "door = listen('door')\nsocket.recv_fds(a, 1, 1)[0]")
+            ends[5].connect(str(lasting / "door"))
+            ask(lasting, "visitor = door.accept()[0]\n1")
             refused = [one for one in engine.findings("job") if one["severity"] == "refusal"]
         finally:
             for end in ends:
                 end.close()
-    assert [one["code"] for one in refused] == ["unix-outside"] * 3
+    assert [one["code"] for one in refused] == ["unix-outside"] * 4
     told = " ".join(one["what"] for one in refused)
-    assert all(why in told for why in ("stdin", "socket pair", "descriptors wait"))
+    assert all(why in told for why in ("stdin", "socket pair", "descriptors wait", "network namespace"))
 
 
 def test_datagrams_reach_a_collector_that_the_owner_may_reach(engine: Engine, lasting: Path) -> None:

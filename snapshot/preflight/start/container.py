@@ -46,9 +46,7 @@ def _about_descriptors(start: StartFacts, init: int) -> Iterator[Finding]:
     one = ProcessFacts(_member(pid), procfs.read_stat(pid).comm, {}, passed, [], own_ipc=False)
     yield from live.findings([one])
     yield from terminals.findings([one])
-    # A socket belongs to the network namespace in which it was made, which may be the node's.
-    for viewer in (pid, os.getpid()):
-        yield from socket_findings.findings(_alone(viewer), [one])
+    yield from socket_findings.findings(_alone(pid), [one])
     if not start.restored:
         yield from container_stdio.survey(_alone(pid), init).findings
 
