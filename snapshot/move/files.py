@@ -19,8 +19,9 @@ from cw_snapshot.snapshot.files.records import FileRecord, by_path, lead
 from cw_snapshot.snapshot.files.rules import Act, Decision, FilePolicy
 from cw_snapshot.snapshot.files.sink import write_pieces
 from cw_snapshot.snapshot.files.survey import decide_all, foreign, outputs_of
+from cw_snapshot.snapshot.files.use import locks
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, hold
 
 
 class FilesNotThereError(CwError):
@@ -86,8 +87,10 @@ class ArrivingFiles:
         return decisions
 
     def _as_restored(self, record: FileRecord, metadata: Mapping[str, Any]) -> Decision:
-        outputs = outputs_of(metadata["stdio"])
-        return decide_all([record], FilePolicy.REWIND, own_log=self._own_log, outputs=outputs)[0]
+        outputs, locked = outputs_of(metadata["stdio"]), metadata.get(locks.KEY)
+        return decide_all([record], FilePolicy.REWIND, own_log=self._own_log, outputs=outputs, locked=locked)[
+            0
+        ]
 
     def _written(self, record: FileRecord, metadata: Mapping[str, Any], running: bool) -> Decision:
         shared = replaceable = False
@@ -106,6 +109,12 @@ class ArrivingFiles:
                         same = shared and now.st_mtime_ns == record.mtime_ns
                     if same:
                         return Decision(record, Act.USE, inode=now.st_ino)
+                if (
+                    not shared
+                    and record.path in metadata.get(locks.KEY, ())
+                    and locks.in_use(record.path, ROOT)
+                ):
+                    return Decision(record, Act.REFUSE, "it differs, and a process there has locked it")
                 replaceable = bool(record.carried) and not shared
         decision = self._as_restored(record, metadata)
         if (

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
+import struct
 import subprocess
 import sys
 import tempfile
@@ -15,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.snapshot.files.carried import CarriedBytes
 from cw_snapshot.snapshot.files.choices import with_choices
 from cw_snapshot.snapshot.files.kinds import Kind, kind_of
 from cw_snapshot.snapshot.files.records import FileRecord
@@ -23,6 +26,7 @@ from cw_snapshot.snapshot.files.survey import decide_all
 from cw_snapshot.snapshot.files.use import remembered, temporary
 from cw_snapshot.snapshot.files.use.temporary import TemporaryFolders
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
+from cw_snapshot.snapshot.move.files import ArrivingFiles
 from tests.snapshot.files.test_rules import CHANGES, GONE, GROWN, OVERWRITTEN, RECORDS, WRITE
 
 AT_END = replace(WRITE, size=8192, pos=8192)
@@ -90,6 +94,19 @@ def test_a_manifest_that_a_later_user_has_replaced_is_not_recreated(tmp_path: Pa
     assert decide_all([manifest], FilePolicy.REWIND, locked=locked)[0].act is Act.CREATE
     (tmp_path / "CURRENT").write_text("MANIFEST-000007\n")
     assert decide_all([manifest], FilePolicy.REWIND, locked=locked)[0].act is Act.REFUSE
+
+
+def test_a_move_replaces_no_lock_table_under_the_destination_s_readers(tmp_path: Path) -> None:
+    table = tmp_path / "lock.mdb"
+    table.write_bytes(b"t" * TABLE.size)
+    arriving, record = ArrivingFiles(""), replace(TABLE, path=str(table))
+    arriving.carried[record.carried] = CarriedBytes([(0, bytes(record.size))], record.size)
+    metadata = {"boot": "another", "stdio": {}, "locked_files": [str(table)]}
+    assert arriving.decide([record], metadata, running=False)[0].act is Act.REWRITE
+    with table.open("rb") as reader:
+        # Unlike a POSIX lock, it outlasts our closing another descriptor of the file.
+        fcntl.fcntl(reader, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_RDLCK, 0, 0, 1, 0))
+        assert arriving.decide([record], metadata, running=False)[0].act is Act.REFUSE
 
 
 @pytest.fixture
