@@ -11,7 +11,7 @@ NOT_RESTORABLE = "not-restorable"
 """Code of the findings for which `take --stop` leaves the job alive."""
 _TOLD = 3
 """The most evidence shown for identical findings; 512 ranks would list 512 descriptors."""
-_NOTES = frozenset({"tcp-outside", "unix-closed", "short-transfer", "gpus"})
+_NOTES = frozenset({"tcp-outside", "short-transfer", "gpus"})
 """Codes of what healthy jobs have too: worth knowing, but there is nothing to repair."""
 
 

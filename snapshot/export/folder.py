@@ -31,6 +31,7 @@ from cw_snapshot.snapshot.skeleton import (
     pid_floor,
     used_pids,
 )
+from cw_snapshot.snapshot.unix import collectors
 
 
 class NotExportableError(CwError):
@@ -124,7 +125,15 @@ class PlainRestore:
         owner = privileges.owner_of(metadata, user)
         asked = privileges.of_images(folder, owner)
         tree = PlainTree(
-            title, metadata, self._files, pipes, pid_floor(used, procfs.pid_max()), table, owner, asked
+            title,
+            metadata,
+            self._files,
+            pipes,
+            pid_floor(used, procfs.pid_max()),
+            table,
+            owner,
+            asked,
+            collectors.paths(folder),
         )
         _write(folder / "RESTORE.md", page(tree), 0o600)
         _write(folder / "restore.sh", script(tree), 0o700)

@@ -75,6 +75,11 @@ unchanged() {{
     [ ! -e "$2" ] || cmp -s -- "$1" "$2" || fail "$2 is not as it was; move it away, and it will be recreated"
 }}
 
+# collector PATH: criu connects the job's datagram sockets to those outside it.
+collector() {{
+    [ -S "$1" ] || fail "the job sends to $1: start what listens there, or use cw-snapshot restore"
+}}
+
 # untouched TIME FILE: criu compares only the size of a file that the job writes in place.
 untouched() {{
     [ ! -e "$2" ] || [ "$(stat -L -c %.9Y -- "$2")" = "$1" ] ||
@@ -169,6 +174,8 @@ class PlainTree:
     """Uid of the job's recorded owner."""
     privileges: Sequence[str]
     """What the images ask for beyond the owner's rights."""
+    collectors: Sequence[str] = ()
+    """Paths of the datagram sockets outside the job that it is connected to."""
 
 
 def script(tree: PlainTree) -> bytes:
@@ -209,6 +216,7 @@ def _file_lines(tree: PlainTree) -> list[str]:
     """All checks, then all changes. Every word is quoted."""
     files, places = leading(tree.files), place_evidence.of_metadata(tree.metadata)
     checks = [shlex.join(["trusted", line]) for line in tree.privileges]
+    checks += [shlex.join(["collector", path]) for path in tree.collectors]
     checks += _owner_lines(files, places)
     changes = [
         shlex.join(["folder", f"{p.mode & _PERMISSIONS or 0o700:o}", f"{p.uid}:{p.gid}", p.path])

@@ -29,6 +29,12 @@ _CAPABILITIES = struct.Struct("=6I")
 """Effective, permitted and inheritable: their low words, then their high ones (capset(2))."""
 
 
+def paths(folder: Path) -> list[str]:
+    """The absolute paths among the names of the collectors in criu's images."""
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    return [diag.path_of(e.usk.name) for e in entries if e.usk.uflags & EXTERNAL and e.usk.name[:1] == b"/"]
+
+
 def disconnect(folder: Path) -> dict[int, bytes]:
     """Take the collectors out of criu's images. Returns their names, by the file ids of the job's sockets."""
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")

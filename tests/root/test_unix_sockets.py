@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import socket
+import subprocess
 import threading
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -15,6 +16,7 @@ from tests.criu_variants import Variant, criu_of
 from tests.daemons import ask, collector, command, stop_and_keep, warnings
 from tests.engine import Engine
 from tests.mover import Job, Move, on
+from tests.root import test_export
 from tests.users import Users
 
 pytestmark = pytest.mark.root
@@ -157,6 +159,20 @@ def test_a_root_without_capabilities_gets_none_of_ours(engine: Engine, lasting: 
         stop_and_keep(engine)
         os.chown(lasting / "log", 1, 1)
         assert "log can't be reached (Permission denied)" in str(engine.restore("latest:job"))
+
+
+def test_an_export(engine: Engine, lasting: Path) -> None:
+    with listen(lasting / "daemon"), collector(lasting / "log"):
+        start(engine, lasting, "a, b = connect('daemon'), connect('log', socket.SOCK_DGRAM)")
+        stop_and_keep(engine)
+    (lasting / "log").unlink()
+    script = test_export.export(engine, "job")
+    _, told = test_export.start(engine, script, stderr=subprocess.PIPE).communicate()
+    assert f"the job sends to {lasting}/log" in told.decode()
+    with collector(lasting / "log") as log:
+        test_export.start(engine, script)
+        assert ask(lasting, "a.recv(1), b.send(b'line')") == (b"", 4)
+        assert log.recv(9) == b"line"
 
 
 def test_a_move(lasting: Path, criu_variant: Variant) -> None:
