@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from cw_snapshot.snapshot.files.records import OLD_COPY
 from cw_snapshot.snapshot.runtimes.additions import is_driver_file
 
 BUDGET = 512 << 20
@@ -56,7 +57,8 @@ def choose(mapped: Iterable[Mapped], budget: int) -> list[Mapped]:
     """Old copies whatever their size; within `budget` bytes, the system's files, then the job's own small
     libraries. The smallest come first, so that one large library does not displace libc."""
     files = sorted((m for m in mapped if m.size and not is_driver(m.path)), key=lambda m: (m.size, m.path))
-    others = [m for m in files if not m.old_copy]
+    # A restore would take the name of a user's file for its origin, and tell that user what is there.
+    others = [m for m in files if not OLD_COPY.fullmatch(m.path)]
     system = _within([m for m in others if is_system(m.path)], budget)
     own = [m for m in others if m.code and m.size <= _OWN_FILE_BYTES and not is_system(m.path)]
     left = min(budget - sum(m.size for m in system), _OWN_TOTAL_BYTES)

@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
 from cw_snapshot.snapshot.kernel.tree import Member
-from cw_snapshot.snapshot.kernel.trusted_paths import hold, look
+from cw_snapshot.snapshot.kernel.trusted_paths import hold
 from cw_snapshot.snapshot.libraries.choice import Mapped, choose, is_system
 
 KEY = "library_copies"
@@ -134,11 +134,13 @@ def foreseen(mappings: Mapping[int, Iterable[procfs.Mapping]], budget: int) -> l
 
 
 def is_old_copy(path: str) -> bool:
-    """Whether a restore has made this file. Anybody can give a folder the name, but not the owner."""
+    """Whether a restore has made this file. Anybody can give a folder the name, and may be able to rename
+    one of root's, but not within another of root's."""
     with suppress(OSError):
         if match := OLD_COPY.fullmatch(path):
-            folder = look(match["folder"])
-            return (folder.st_uid, stat.S_IMODE(folder.st_mode)) == (0, stat.S_IRWXU)
+            with hold(match["folder"]) as folder:
+                both = folder.stat, os.fstat(folder.above[-1])
+            return all((seen.st_uid, stat.S_IMODE(seen.st_mode)) == (0, stat.S_IRWXU) for seen in both)
     return False
 
 

@@ -26,6 +26,7 @@ SITE = "/home/ann/venv/lib/python3.12/site-packages"
         (Mapped(f"{SITE}/torch/lib/libtorch_cpu.so", 400 * MIB, True), False),
         (Mapped("/usr/local/cuda/lib64/libcublas.so.12", 100 * MIB, True), False),
         (Mapped("/data/shard.bin", MIB, False), False),
+        (Mapped("/home/ann/old-libraries/0/root/secret", MIB, True), False),
         (Mapped("/libraries/index", MIB, False), False),
         (Mapped("/var/lib/sss/mc/passwd", MIB, False), False),
     ],
@@ -67,5 +68,7 @@ def test_a_library_that_is_overwritten_while_it_is_read(tmp_path: Path, size: in
 def test_a_users_folder_of_our_name_is_not_ours(tmp_path: Path) -> None:
     (folder := tmp_path / "old-libraries").mkdir(mode=0o700)
     assert is_old_copy(f"{folder}/0/lib.so")
-    os.chown(folder, 1, 1)
-    assert not is_old_copy(f"{folder}/0/lib.so")
+    for theirs in (folder, tmp_path):
+        os.chown(theirs, 1, 1)
+        assert not is_old_copy(f"{folder}/0/lib.so")
+        os.chown(theirs, 0, 0)
