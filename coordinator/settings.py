@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from cw_snapshot.coordinator.ownership import check_file
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL
-from cw_snapshot.snapshot.libraries.choice import BUDGET
+from cw_snapshot.snapshot.libraries.budget import BUDGET
 from cw_snapshot.storage.compression import Compression
 from cw_snapshot.storage.given_path import given_path
 

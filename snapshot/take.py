@@ -38,7 +38,7 @@ from cw_snapshot.snapshot.image_streams import image_streams
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.libraries.choice import BUDGET
+from cw_snapshot.snapshot.libraries.budget import BUDGET
 from cw_snapshot.snapshot.memory import vm_flags
 from cw_snapshot.snapshot.memory.journal import Fault, Journal, PluginStats, State
 from cw_snapshot.snapshot.memory.shadow_pages import ShadowPages, Stream

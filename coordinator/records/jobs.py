@@ -16,7 +16,6 @@ from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError
 from cw_snapshot.coordinator.records.presence import RUNNING_LOCK, lives, lives_out_of_sight, space_of
 from cw_snapshot.coordinator.state import make_private, read_json, read_record, write_json
 from cw_snapshot.errors import CwError, ExitCode, UsageError
-from cw_snapshot.snapshot.files.records import OLD_COPIES
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import Launched, host_pid
 
@@ -248,6 +247,8 @@ class JobStore:
         :param least: the number is not below this one.
         :raises JobRunsError: it is running.
         """
+        from cw_snapshot.snapshot.files.records import OLD_COPIES  # `ps` can do without
+
         self.refuse_if_running(job)
         for copies in self.folder(job).glob(f"*/{OLD_COPIES}"):  # snapshots have their own
             shutil.rmtree(copies, ignore_errors=True)

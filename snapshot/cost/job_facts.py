@@ -20,7 +20,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, supported_categories
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, Descriptor, Mapping, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree, TreeGoneError, find
-from cw_snapshot.snapshot.libraries.choice import BUDGET
+from cw_snapshot.snapshot.libraries.budget import BUDGET
 from cw_snapshot.snapshot.libraries.take import foreseen
 from cw_snapshot.snapshot.network.socket_peers import tcp_connections
 

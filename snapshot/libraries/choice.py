@@ -13,8 +13,6 @@ from dataclasses import dataclass
 from cw_snapshot.snapshot.files.records import OLD_COPY
 from cw_snapshot.snapshot.runtimes.additions import is_driver_file
 
-BUDGET = 512 << 20
-"""Bytes of one tree's copies, unless the user says otherwise. A locale-archive may have 220 MiB."""
 _OWN_FILE_BYTES = 4 << 20
 _OWN_TOTAL_BYTES = 32 << 20
 """Of libraries in no package. A Python environment has gigabytes, and patching a node leaves it alone."""

@@ -21,7 +21,7 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.libraries.choice import BUDGET
+from cw_snapshot.snapshot.libraries.budget import BUDGET
 from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
 from cw_snapshot.snapshot.memory.shadows import ShadowDiedError
 from cw_snapshot.snapshot.memory.vm_flags import MappingChangedError

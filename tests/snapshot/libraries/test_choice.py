@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.libraries.choice import BUDGET, Mapped, choose
+from cw_snapshot.snapshot.libraries.budget import BUDGET
+from cw_snapshot.snapshot.libraries.choice import Mapped, choose
 from cw_snapshot.snapshot.libraries.take import LibraryBytes, is_old_copy
 
 MIB = 1 << 20
