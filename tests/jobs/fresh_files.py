@@ -24,9 +24,12 @@ for batch in itertools.count():
     with Path(f"{name}-read").open("wb") as file:
         file.write(text)
         held.append((name, text, at, os.open(file.name, os.O_RDONLY)))
+    for *_, mapping, _ in held:  # a copy from after the pause has counted too far
+        ctypes.c_long.from_address(mapping.value + 8).value += 1
     if len(held) > 2:
         name, text, at, fd = held.pop(0)
         assert ctypes.string_at(at, 8) == os.read(fd, 8) == text
+        assert ctypes.c_long.from_address(at.value + 8).value == 3
         libc.munmap(at, 4096)
         os.close(fd)
         for path in name, f"{name}-read":
