@@ -14,6 +14,7 @@ from cw_snapshot.snapshot import privileges
 from cw_snapshot.snapshot.files import place_evidence
 from cw_snapshot.snapshot.files.place_evidence import Need
 from cw_snapshot.snapshot.files.records import FileRecord, leading
+from cw_snapshot.snapshot.kernel_files import held
 
 _PERMISSIONS = 0o7777
 _PATHS_A_LINE = 256
@@ -218,6 +219,12 @@ def _file_lines(tree: PlainTree) -> list[str]:
     checks = [shlex.join(["trusted", line]) for line in tree.privileges]
     checks += [shlex.join(["collector", path]) for path in tree.collectors]
     checks += _owner_lines(files, places)
+    checks += [
+        f"[ -e {shlex.quote(file.path)} ] || "
+        + shlex.join(["fail", f"the job holds {file.path}, which is not here"])
+        for file in held.of_metadata(tree.metadata)
+        if file.kind is held.Kind.NODE
+    ]
     changes = [
         shlex.join(["folder", f"{p.mode & _PERMISSIONS or 0o700:o}", f"{p.uid}:{p.gid}", p.path])
         for p in places

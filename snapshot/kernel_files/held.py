@@ -77,10 +77,14 @@ class Images:
         if not (regs or handles):
             return
         self.entries = entries
-        threads = {1: (1,)} | {task.ns_pid: task.threads for task in images.tasks(folder)}
+        tasks = images.tasks(folder)
+        threads = {1: (1,)} | {task.ns_pid: task.threads for task in tasks}
         fds, pinned = self._read_tasks(folder)
         for reg in regs:
             path = absolute(reg.name)
+            below = match[3] or "" if (match := OF_TASK.fullmatch(path)) else ""
+            if below.startswith("net/") and kind_of(path, threads, fds) is not Kind.PROCESS:
+                path = reg.name = f"/proc/{tasks[0].ns_pid}/{below}"  # it outlives the task that opened it
             held = Held(
                 path,
                 kind_of(path, threads, fds),

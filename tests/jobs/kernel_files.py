@@ -45,6 +45,7 @@ if not (child := os.fork()):
     time.sleep(999)
 hold("ended process", f"/proc/{child}/task/{child}/status")
 hold("its descriptor", f"/proc/{child}/fdinfo/1")
+hold("its network", f"/proc/{child}/net/dev")
 os.kill(child, signal.SIGKILL)
 os.waitpid(child, 0)
 hold("descriptor", f"/proc/self/fdinfo/{os.dup2(1, 99)}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shutil
@@ -90,11 +91,11 @@ def assert_own_files(before: Any, after: Any) -> None:
         assert after[name]["text"].split()[:2] == before[name]["text"].split()[:2] or name == "descriptor"
         assert after[name]["inherited"] == (name == "thread")
     assert after["descriptor"]["text"].startswith("pos:")
+    assert after["its network"]["text"].startswith("Inter-|")
     for name in ("ended thread", "ended process", "its descriptor"):
         assert after[name]["text"] in ("ESRCH", before[name]["text"])
 
 
-@pytest.mark.every_criu("criu4.2")
 def test_a_requeued_job_gets_the_files_of_its_new_group(engine: Engine, group: Groups) -> None:
     old, new = group(1, group(2)), group(3, group(4))
     others = ["/proc/meminfo", "/proc/net/dev", "/sys/class/net/lo/mtu", "/proc/self/maps", "/proc/1/stat"]
@@ -107,9 +108,13 @@ def test_a_requeued_job_gets_the_files_of_its_new_group(engine: Engine, group: G
     assert after[str(quota(old))]["text"].split()[0] == "300000"
     assert after[str(quota(old.parent))]["text"].split()[0] == "400000"
     assert after[str(old)]["link"] == str(new)
-    assert all(after[p]["link"] == before[p]["link"] and after[p]["text"][0:2] != "ES" for p in others)
+    for path in others:
+        assert after[path]["link"].split()[0] == before[path]["link"]  # a lookup in net/ adds "(deleted)"
+        assert after[path]["text"] not in errno.errorcode.values(), path
     assert_own_files(before, after)
-    engine.take("job", "--stop")
+    assert "deleted-link" not in [finding["code"] for finding in engine.take("job", "--stop")["findings"]]
+    assert (done := run_in(engine, new, "restore", "latest:job")).code == 0, done.err
+    assert_own_files(before, ask(engine))
 
 
 def test_nobody_gets_a_file_of_the_new_group_that_it_could_not_open(engine: Engine, group: Groups) -> None:
@@ -147,6 +152,7 @@ def test_files_that_the_node_lacks_are_refused_by_name(engine: Engine, group: Gr
     assert refused.code == ExitCode.REFUSED and f"{quota(foreign)}: No such" in refused.err, refused.err
 
 
+@pytest.mark.slow
 def test_a_job_that_works_in_a_threads_folder_is_not_ended(engine: Engine) -> None:
     thread = "lambda: (os.chdir('/proc/thread-self'), print(1, flush=True), time.sleep(999))"
     code = f"import os, threading, time; threading.Thread(target={thread}).start()"
@@ -172,6 +178,20 @@ def test_a_watch_and_a_working_directory_follow_the_group(engine: Engine, group:
     assert "gone" not in done.err + done.out
     quota(new).write_text("100000")
     eventually("it notices", lambda: engine.log("job")[-1] == str(new))
+
+
+@pytest.mark.slow
+def test_an_export_names_the_file_that_the_node_lacks(engine: Engine, group: Groups) -> None:
+    old = group(1)
+    engine.job("job", ["sh", "-c", f"exec 3< {quota(old)}; echo ready; exec sleep 999"])
+    eventually("it is ready", lambda: engine.log("job"))
+    engine.take("job", "--stop")
+    remove(old)
+    engine.ok("repo", "export", "latest:job", "out")
+    (script,) = (engine.folder / "out").rglob("restore.sh")
+    environment = {**os.environ, "CRIU": "true"}
+    done = subprocess.run([script], env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode and f"holds {quota(old)}, which is not here" in done.stderr, done.stderr
 
 
 def test_they_move_with_the_job(criu_variant: Variant) -> None:
