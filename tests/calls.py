@@ -19,7 +19,8 @@ class Calls:
     def _lines(self) -> list[str]:
         path = self.folder / "calls"
         lines = path.read_text().splitlines() if path.exists() else []
-        assert not [line for line in lines if line.startswith("error")]
+        errors = [line for line in lines if line.startswith("error")]
+        assert not errors, errors
         return lines
 
     def go_on(self) -> None:

@@ -242,9 +242,18 @@ class _Move:
                 raise MoveRefusedError(bad)
             self._site.stage("pause")
         elif phase is Phase.REBUILD:
-            self._check_connections()
+            ends = connections.reported(self._of_sources(Phase.SKELETON).values())
+            # The plan has seen only the connections of its own moment.
+            if (late := self._rerouting.refuse_lost(self._sockets, ends)) and not self._request.force:
+                raise connections.LateOutsideConnectionError(evidence=late)
             routes = partial(self._rerouting.routes, sockets=self._sockets)
-            self._links.brief({member: {"routes": routes(tree)} for tree, member in enumerate(self._after)})
+            told = [routes(tree) for tree in range(len(self._after))]
+            self._links.brief(
+                {
+                    member: {"routes": own, "unheld": [one for one in ends if one.remote in own["here"]]}
+                    for member, own in zip(self._after, told, strict=True)
+                }
+            )
         elif phase is Phase.YIELD:
             ignore_signals()  # finishing is now quicker than going back
             assert self._report.operation is not None
@@ -255,13 +264,6 @@ class _Move:
         elif phase is Phase.COMPLETE:  # before the sources end, or the job would seem to have died
             assert self._open is not None
             self._jobs.note_verdict(self._open, Verdict.WENT)
-
-    def _check_connections(self) -> None:
-        """The plan has seen only the connections of its own moment."""
-        ends = connections.reported(self._of_sources(Phase.SKELETON).values())
-        late = self._rerouting.refuse_lost(self._sockets, ends)
-        if late and not self._request.force:
-            raise connections.LateOutsideConnectionError(evidence=late)
 
     @property
     def _sockets(self) -> dict[int, list[Facts]]:

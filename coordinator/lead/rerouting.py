@@ -129,7 +129,7 @@ class Rerouting:
         ours = {address for node in self._job.nodes for address in self._addresses[node]}
         queued = [one for one in ends if one.queued and not one.empty]
         unheld.refuse(one for one in queued if one.within_node or one.remote in ours)
-        if ends:  # a closed socket stays behind, and still reaches the trees that stay
+        if ends:  # the trees that stay check for themselves
             flows = (f for told in sockets.values() for f, state in _flows(told) if state in _RECEIVING)
             unheld.refuse(unheld.awaited(ends, {(flow.local_port, flow.remote_port) for flow in flows}))
         outside = (flow for flows in self._survey(sockets).outside.values() for flow in flows)

@@ -24,7 +24,6 @@ TRANSIENT = frozenset(
         "late-outside-connection",
         "mapping-changed",
         "mapping-missed",
-        "nameless-file",
         "namespace-changed",
         "pid-taken",
         "shared-file-missed",

@@ -29,6 +29,7 @@ from cw_snapshot.snapshot.move.bystander import Bystander
 from cw_snapshot.snapshot.move.parked import Parked
 from cw_snapshot.snapshot.network import old_addresses
 from cw_snapshot.snapshot.network.routes import Routes
+from cw_snapshot.snapshot.tcp.unheld import Unheld
 
 Steps = dict[Phase, Callable[[], Facts | None]]
 
@@ -234,4 +235,5 @@ class StayingWork(MoveWork):
 
     def _fence(self) -> None:
         assert self._routes is not None
+        self._tree.check([Unheld(*one) for one in self._heard.get("unheld", ())])
         self._routes.fence(self._heard["routes"])

@@ -113,4 +113,6 @@ class Promise:
             self.parked.discard()
         elif self._role is Role.DESTINATION:
             self.parked.keep()
+        else:
+            self._routes.complete()
         self._path.unlink(missing_ok=True)

@@ -62,7 +62,7 @@ class NamelessFileError(CwError):
     """{path} is open and deleted; no other name of the file was found, and its bytes could not be copied. The
     job keeps running.
 
-    Fix: the job keeps deleting open files; `take --plan` says what to do about those that it has now.
+    Fix: `cw-snapshot take --plan` says what to do about the file.
     """
 
     exit_code = ExitCode.ABORTED

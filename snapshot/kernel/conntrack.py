@@ -70,24 +70,38 @@ def forget(connections: Iterable[Ends]) -> None:
         _ask(_DELETE, socket.IPPROTO_TCP, reverse(ends))
 
 
+def forget_leading_to(addresses: Collection[str], connections: Iterable[Ends]) -> None:
+    """Forget those of our own TCP connections that are tracked and really go to one of these addresses.
+
+    :raises ConntrackError: one is still tracked.
+    """
+    for ends in connections if _tracked() != 0 else ():
+        found = attributes(_ask(_GET, socket.IPPROTO_TCP, ends))
+        if found and str(_ends(found[_REPLY])[0]) in addresses:
+            _ask(_DELETE, socket.IPPROTO_TCP, ends)
+
+
 def forget_datagrams(ports: Collection[tuple[str, int]]) -> None:
     """Forget UDP flows with an end at one of these addresses and ports: new NAT rules skip tracked flows.
 
     :raises ConntrackError: one is still tracked.
     """
+    for ends in tracked_at(socket.IPPROTO_UDP, ports):
+        _ask(_DELETE, socket.IPPROTO_UDP, ends)
+
+
+def tracked_at(protocol: int, ports: Collection[tuple[str, int]]) -> list[Ends]:
+    """The flows that, before any NAT, have an end at one of these addresses and ports.
+
+    :raises ConntrackError: the kernel does not tell.
+    """
     if not ports or _tracked() == 0:
-        return
+        return []
     try:
-        found = [
-            _ends(t)
-            for t in _tuples()
-            if attributes(attributes(t)[_PORTS])[_PROTOCOL][0] == socket.IPPROTO_UDP
-        ]
+        found = [_ends(t) for t in _tuples() if attributes(attributes(t)[_PORTS])[_PROTOCOL][0] == protocol]
     except OSError as error:
         raise ConntrackError(error.strerror) from error
-    for ends in found:
-        if (str(ends[0]), ends[1]) in ports or (str(ends[2]), ends[3]) in ports:
-            _ask(_DELETE, socket.IPPROTO_UDP, ends)
+    return [e for e in found if (str(e[0]), e[1]) in ports or (str(e[2]), e[3]) in ports]
 
 
 def _tuples() -> Iterator[bytes]:

@@ -96,6 +96,19 @@ def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> 
                     raise
 
 
+def can_destroy_time_wait() -> bool:
+    """Whether :func:`destroy_closed` works for every state."""
+    with _netlink() as link:
+        nobody = (
+            struct.pack("=BB2xI", socket.AF_INET, socket.IPPROTO_TCP, 0) + bytes(_ENDS.size) + _ANY_COOKIE
+        )
+        try:
+            list(_ask(link, _DESTROY, _REQUEST_WITH_ACK, nobody))
+        except OSError as error:
+            return error.errno == errno.ENOENT and int(os.uname().release.partition(".")[0]) >= 6
+    return False
+
+
 def _netlink() -> socket.socket:
     return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
 

@@ -43,7 +43,7 @@ class MappingChangedError(CwError):
     """A mapping of the job changed between preflight and the stop in a way that a copy can't follow; the
     snapshot is lost, but the job keeps running.
 
-    Fix: take again.
+    Fix: the job keeps making mappings that a fork does not copy; take it once it has finished starting.
     """
 
     exit_code = ExitCode.LOST

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+from collections.abc import Collection
 from contextlib import nullcontext, suppress
 from pathlib import Path
 
@@ -13,6 +14,8 @@ from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.move.parked import Parked, stand_down
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.phases import Limits, PauseTimes
+from cw_snapshot.snapshot.tcp.drain import refuse_awaited_by
+from cw_snapshot.snapshot.tcp.unheld import Unheld
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 
@@ -49,6 +52,10 @@ class Bystander:
         self._stopped = True
         with suppress(BrokenPipeError), self._rewinder.stdin as pids:
             pids.writelines(b"%d\n" % m.pid for m in tree.living if m.pid not in tree.stopped_before)
+
+    def check(self, ends: Collection[Unheld]) -> None:
+        """:raises ConnectionInTransitError: it waits for one of these ends, which a source leaves behind."""
+        refuse_awaited_by(self._tree, ends)
 
     def park(self) -> Parked:
         """:raises TreeDisturbedError: somebody has resumed or killed a process."""

@@ -8,10 +8,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.kernel import holders
+from cw_snapshot.snapshot.kernel import holders, tcp_diag
 from cw_snapshot.snapshot.network.socket_peers import bound_to
 
 _UNCONNECTED = ("listening", "closed")
+_FINISHED = (tcp_diag.State.FIN_WAIT2, tcp_diag.State.TIME_WAIT)
 
 
 def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
@@ -27,7 +28,7 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
     for kind, local in sorted(wanted):
         address, _, port = local.rpartition(":")
         error = _try(kind, address, int(port))
-        if error == errno.EADDRINUSE:
+        if error == errno.EADDRINUSE and not (kind == "tcp" and _only_lingering(int(port))):
             yield Finding(
                 "port-in-use",
                 Severity.REFUSAL,
@@ -43,6 +44,20 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
                 local.removesuffix(":0"),
                 "restore on the node that has it, or give this one the address",
             )
+
+
+def free(address: str, port: int) -> None:
+    """Destroy finished connections if they alone keep a TCP port from being bound. Those of a server without
+    SO_REUSEADDR do for a minute."""
+    if _try("tcp", address, port) == errno.EADDRINUSE:
+        tcp_diag.destroy_closed(one[:4] for one in _only_lingering(port))
+
+
+def _only_lingering(port: int) -> list[tcp_diag.Socket]:
+    """The sockets on a TCP port, if all are closed, have delivered everything, and can be destroyed."""
+    found = tcp_diag.sockets(*tcp_diag.State, port=port) if port else []
+    finished = all(one.state in _FINISHED and not one.inode for one in found)
+    return found if finished and tcp_diag.can_destroy_time_wait() else []
 
 
 def _try(kind: str, address: str, port: int) -> int:

@@ -22,7 +22,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel import conntrack, nft, tcp_diag
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.network import moved, routes
+from cw_snapshot.snapshot.network import listening, moved, routes
 from cw_snapshot.snapshot.network.addresses import Address, from_words, plain
 
 _TCP, _UDP = 6, 17
@@ -108,6 +108,9 @@ def lock(folder: Path, table: str = "") -> None:
     :param table: in a move, as for :func:`hold`.
     :raises NetworkLockFailedError: they are not locked.
     """
+    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
+        if (isk := entry.isk).proto == _TCP and not isk.dst_port and (bound := from_words(isk.src_addr)):
+            listening.free(str(plain(bound)), isk.src_port)
     if table:
         hold(table, folder)
         _clear_remains(connections(folder))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import logging
 import os
+import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -40,6 +41,8 @@ class Routes:
 
     def __init__(self, job: str, tree: int, init: int) -> None:
         self.job, self.tree, self._init = job, tree, init
+        self._ended: set[tuple[str, int]] = set()
+        """The TCP ports that were redirected until :meth:`switch`."""
 
     def prepare(self) -> None:
         """Do what is slow, and find out whether this kernel can translate, before the pause."""
@@ -73,13 +76,25 @@ class Routes:
             before = route_records.read(folder)
             stale = [Flow(*each) for each in routes["own"]] + [f.to(old) for f, old, _ in before.fenced]
             conntrack.forget(moved.ends(flow) for flow in stale if flow.kind == "tcp")
-            _store(folder, switched(before, routes))
+            _store(folder, after := switched(before, routes))
+            if not after.redirects:
+                self._ended |= {(r.address, r.port) for r in before.redirects if r.kind == "tcp"}
             if routes["former"] is not None:
                 old_addresses.install(old_addresses.table_name(self.job), routes["former"])
-            # NAT is decided at a connection's first SYN, which the source has dropped.
+            # NAT is decided at a connection's first SYN, which the source has dropped. One that has been
+            # repeated just now leads to the destination already, and must stay tracked.
             if ports := {port for _, _, port, _ in (*before.redirects, *routes["redirects"])}:
                 dialling = tcp_diag.sockets(tcp_diag.State.SYN_SENT)
-                conntrack.forget(one[:4] for one in dialling if one.remote_port in ports)
+                conntrack.forget_leading_to(
+                    routes["moves"], (s[:4] for s in dialling if s.remote_port in ports)
+                )
+
+    def complete(self) -> None:
+        """After the pause, forget the connections of redirects that have ended. Without a table, tracking
+        may be off, so new connections with the same ports would not replace them. The next move turns it on
+        again, and NAT would resolve the clash by changing the port of a live connection."""
+        with suppress(conntrack.ConntrackError):  # they expire within minutes
+            conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended))
 
     def cancel(self) -> None:
         """Undo :meth:`prepare` and :meth:`fence`."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -151,6 +151,17 @@ def rules(table: str, listeners: Iterable[Socket], lifetime: timedelta, *, alone
         "}\n",
     ]
     return lock.rules(table, []) + "\n".join(lines)
+
+
+def refuse_awaited_by(tree: Tree, ends: Collection[Unheld]) -> None:
+    """For a stopped tree in our network namespace that is not dumped.
+
+    :raises ConnectionInTransitError: it has the other end of one of these.
+    """
+    if ends:
+        held = set(_socket_inodes(tree))
+        found = (one for one in tcp_diag.sockets(*tcp_diag.RECEIVING) if one.inode in held)
+        unheld.refuse(unheld.awaited(ends, {(one.local_port, one.remote_port) for one in found}))
 
 
 def _socket_inodes(tree: Tree) -> Iterator[int]:

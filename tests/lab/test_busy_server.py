@@ -28,7 +28,8 @@ def migrate(engine, source, destination, *options):
 @pytest.mark.parametrize("moves", [2, pytest.param(20, marks=pytest.mark.slow)])
 def test_no_client_sees_an_error(engine, make_lab, moves):
     calls = Calls(engine.folder)
-    run(engine, make_lab(nodes=4, nics=1), *PROGRAM, "both", engine.folder, "n1", RATE)
+    run(engine, lab := make_lab(nodes=4, nics=1), *PROGRAM, "both", engine.folder, "n1", RATE)
+    clients = namespaces.entering(lab.node("n2").namespace)
     tour = list(islice(cycle(("n1", "n3", "n1", "n4", "n3", "n4")), moves + 1))
     begun, reports = time.monotonic(), []
     for source, destination in pairwise(tour):
@@ -36,6 +37,8 @@ def test_no_client_sees_an_error(engine, make_lab, moves):
         done = migrate(engine, source, destination)
         assert done.code == 0, done.out
         reports.append(done.json)
+        if destination == "n1":  # what was redirected would clash with later connections
+            assert int(namespaces.run([*clients, "cat", "/proc/sys/net/netfilter/nf_conntrack_count"])) < 50
     calls.go_on()
     snapshot = engine.ok("take", "job", "--stop", "--json").json["snapshot"]
     engine.ok("restore", snapshot, "--nodes", f"{tour[-1]},n2", "--files", "keep")
@@ -80,6 +83,29 @@ def test_a_connection_that_another_node_has_queued_is_never_dropped(engine, make
     assert migrate(engine, "n2", "n3").code == 0, "the queue stays where it is"
     (engine.folder / "go").touch()
     eventually("it arrives", (engine.folder / "hello").exists)
+
+
+CLOSED = """
+import os, socket, time
+def until(name):
+    while not os.path.exists(name): time.sleep(0.01)
+if os.environ['RANK'] == '0':
+    server = socket.create_server(('', 4000)); open('listens', 'w').close(); held = server.accept()[0]
+else:
+    until('listens'); client = socket.create_connection(('n1', 4000)); client.settimeout(0.5)
+    try: client.sendall(bytes(1 << 26))
+    except TimeoutError: client.close(); open('sent', 'w').close()
+time.sleep(600)
+"""
+
+
+@pytest.mark.slow
+def test_what_a_closed_socket_still_owes_another_node_is_never_dropped(engine, make_lab):
+    run(engine, make_lab(nodes=3, nics=1), sys.executable, "-c", CLOSED)
+    eventually("it is sent", (engine.folder / "sent").exists)
+    for done in (engine.run("take", "job", "--stop", "--json"), migrate(engine, "n2", "n3")):
+        assert done.code == 4
+        assert "is closed" in done.out and "attempt 4" in done.out
 
 
 SERVICE = """

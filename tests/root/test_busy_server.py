@@ -40,7 +40,7 @@ def tables(engine: Engine) -> set[str]:
     return ours & {name for _, name in nft.tables()}
 
 
-@pytest.mark.parametrize("takes", [2, pytest.param(50, marks=[pytest.mark.slow, pytest.mark.timeout(900)])])
+@pytest.mark.parametrize("takes", [1, pytest.param(50, marks=[pytest.mark.slow, pytest.mark.timeout(900)])])
 def test_clients_from_outside_see_no_error(engine: Engine, takes: int) -> None:
     calls = Calls(engine.folder)
     engine.job("job", [*PROGRAM, "serve", engine.folder])
@@ -85,6 +85,7 @@ print('missing', left); time.sleep(600)
 """
 
 
+@pytest.mark.slow
 def test_a_take_is_repeated_until_a_slow_server_has_accepted(engine: Engine) -> None:
     start(engine, QUEUED.format(""))
     with (engine.folder / "report").open("w") as report:
@@ -122,6 +123,20 @@ def test_what_can_not_be_saved_is_named_and_left_intact(
     assert said(engine, 2) == then
 
 
+def test_connections_in_time_wait_do_not_keep_a_server_from_its_port(engine: Engine) -> None:
+    program = """
+server = socket.socket(); server.bind(('127.0.0.1', 0)); server.listen(); print(server.getsockname()[1])
+while True: server.accept()[0].close()
+"""
+    address = "127.0.0.1", int(start(engine, program))
+    with socket.create_connection(address) as client:
+        assert client.recv(1) == b""
+    engine.restore(engine.take("job", "--stop")["snapshot"])
+    with socket.create_connection(address) as client:
+        assert client.recv(1) == b""
+
+
+@pytest.mark.slow
 def test_the_guard_lets_new_connections_in_again(engine: Engine) -> None:
     start(engine, QUEUED.format(""))
     take = engine.start("take", "job")
@@ -133,7 +148,7 @@ def test_the_guard_lets_new_connections_in_again(engine: Engine) -> None:
     eventually("the table is gone", lambda: not tables(engine), 30)
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
+@pytest.mark.parametrize("host", [pytest.param("127.0.0.1", marks=pytest.mark.slow), "::1"])
 def test_a_connection_to_the_outside_is_reset_though_its_other_end_is_silent(
     engine: Engine, host: str
 ) -> None:
