@@ -43,8 +43,8 @@ install(TARGETS cw-rewind RUNTIME DESTINATION cw_snapshot/native)
 add_executable(cw-reopen reopen.c inject.c)
 install(TARGETS cw-reopen RUNTIME DESTINATION cw_snapshot/native)
 
-add_executable(cw-mempolicy mempolicy.c inject.c tasks.c)
-install(TARGETS cw-mempolicy RUNTIME DESTINATION cw_snapshot/native)
+add_executable(cw-call call.c inject.c tasks.c)
+install(TARGETS cw-call RUNTIME DESTINATION cw_snapshot/native)
 
 add_executable(cw-keeper keeper.c)
 

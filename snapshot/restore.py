@@ -30,7 +30,7 @@ from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.criu.options import restore_options
 from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.describe import BEGAN
-from cw_snapshot.snapshot.descriptors import locks, needs, node
+from cw_snapshot.snapshot.descriptors import locks, needs, node, posix_locks
 from cw_snapshot.snapshot.files.restore import PourFile
 from cw_snapshot.snapshot.files.rules import Decision, FilePolicy
 from cw_snapshot.snapshot.files.sink import FileSink
@@ -176,7 +176,7 @@ class NodeRestore:
         _refuse(findings := self._landing.findings())
         findings += platform_facts.differences(self._metadata["platform"], self._criu)
         sockets = [{**s, "local": self._addresses.source_text(s["local"])} for s in self._metadata["sockets"]]
-        needed = needs.NodeNeeds.from_json(self._metadata.get(needs.KEY, {}))
+        needed = needs.of_metadata(self._metadata)
         with self._landing.network():
             findings += [*listening.findings(sockets), *self._kernel.plan()]
             findings += node.findings(needed, self._landing.root)
@@ -345,6 +345,7 @@ class NodeRestore:
         if self._kernel.deferred:
             self._kernel.reopen(stopped_tree(self.launched, self.images, self._limits.go), self._limits.go)
         restored = stopped_tree(self.launched, self.images, self._limits.go)
+        self.notes += posix_locks.take_again(self.images, restored.living, self._limits.go)
         self.notes += self.tuning.apply(self.launched.init, restored, self._limits.go)
         return restored
 

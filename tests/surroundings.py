@@ -17,7 +17,8 @@ from functools import partial
 from pathlib import Path
 
 from cw_snapshot.snapshot.native import tool
-from tests.jobs.descriptors import ADDRESS, INDEX, INTERFACE, byte_range, port
+from tests.groups import control_group
+from tests.jobs.descriptors import ADDRESS, INDEX, INTERFACE, byte_range, own_group, port
 
 Change = Callable[[Path], AbstractContextManager[tuple[str, ...]]]
 Words = Iterator[tuple[str, ...]]
@@ -129,6 +130,26 @@ def interface_gone(path: Path) -> Words:
         add_interface()
 
 
+@contextmanager
+def other_group(_: Path) -> Words:
+    before = own_group()
+    with control_group("pids") as group:
+        (group / "cgroup.procs").write_text("0")
+        try:
+            yield ()
+        finally:
+            (before / "cgroup.procs").write_text("0")
+
+
+@contextmanager
+def collector(path: Path) -> Words:
+    """A daemon at this path, in place of any earlier one."""
+    path.unlink(missing_ok=True)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        sock.bind(str(path))
+        yield ()
+
+
 _RANGES = [
     locked(fcntl.F_SETLK, fcntl.F_RDLCK, 105),
     locked(fcntl.F_OFD_SETLK, fcntl.F_WRLCK, 96),
@@ -147,11 +168,14 @@ CHANGES: dict[str, list[Change]] = {
     "path_only": [gone, copied],
     "link": [gone, replaced],
     "device": [gone, replaced],
+    "cgroup_file": [other_group],
+    "to_collector": [collector, deleted],
     "flock": [flocked(fcntl.LOCK_SH), deleted],
     "shared_flock": [flocked(fcntl.LOCK_EX), flocked(fcntl.LOCK_SH, harmless=True)],
     "folder_flock": [flocked(fcntl.LOCK_EX)],
     "posix_lock": [*_RANGES, locked(fcntl.F_SETLK, fcntl.F_RDLCK, 2000, harmless=True)],
     "inherited_lock": _RANGES,
+    "mapped_lock": _RANGES,
     "ofd_lock": _RANGES,
     "read_lease": [opened, copied],
     "fifo": [gone, replaced, opened],

@@ -28,7 +28,7 @@ from cw_snapshot.snapshot.kernel.trusted_paths import Held, hold, look
 
 KINDS = {1: "POSIX", 2: "flock", 4: "OFD", 8: "lease"}
 """By criu's flag (criu/include/file-lock.h)."""
-_FLOCK = struct.Struct("hhqqi4x")
+FLOCK = struct.Struct("hhqqi4x")
 """`struct flock`: type, whence, start, length, pid."""
 _LINE = re.compile(r"(FLOCK|POSIX|OFDLCK|LEASE) +\w+ +(READ|WRITE) +\S+ +\w+:\w+:(\d+) (\d+) (\w+)")
 """Of /proc/locks and fdinfo (proc_locks(5))."""
@@ -126,8 +126,8 @@ def _is_taken(lock: Lock, file: Held) -> bool:
             except OSError as error:
                 if error.errno != errno.EBADF:  # NFS, where it is a POSIX lock of the whole file (flock(2))
                     raise
-        asked = _FLOCK.pack(kind, os.SEEK_SET, lock.start, lock.length, 0)
-        return bool(_FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_OFD_GETLK, asked))[0] != fcntl.F_UNLCK)
+        asked = FLOCK.pack(kind, os.SEEK_SET, lock.start, lock.length, 0)
+        return bool(FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_OFD_GETLK, asked))[0] != fcntl.F_UNLCK)
     except BlockingIOError:
         return True
     finally:

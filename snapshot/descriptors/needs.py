@@ -46,11 +46,12 @@ class NodeNeeds:
     def to_json(self) -> dict[str, Any]:
         return {name: value for name, value in asdict(self).items() if value}
 
-    @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> NodeNeeds:
-        """Names that a later version adds are skipped."""
-        known = {f.name: data[f.name] for f in fields(cls) if f.name in data}
-        return cls(**{**known, "locks": [Lock(**lock) for lock in data.get("locks", ())]})
+
+def of_metadata(metadata: Mapping[str, Any]) -> NodeNeeds:
+    """The needs that a take has recorded. Names that a later version adds are skipped."""
+    data = metadata.get(KEY, {})
+    known = {f.name: data[f.name] for f in fields(NodeNeeds) if f.name in data}
+    return NodeNeeds(**{**known, "locks": [Lock(**lock) for lock in data.get("locks", ())]})
 
 
 def imaged(folder: Path) -> NodeNeeds:

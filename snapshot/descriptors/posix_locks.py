@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import fcntl
+import os
 import re
 from collections.abc import Sequence
+from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot import injected
 from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.descriptors.locks import FLOCK
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.architecture import sve_bits
 from cw_snapshot.snapshot.kernel.tree import Member
 
 _LINE = re.compile(r"^lock:.* POSIX +ADVISORY +(READ|WRITE) .* (\d+) (\d+|EOF)$", re.MULTILINE)
@@ -16,6 +23,15 @@ _MAGIC = 0x54323616
 """FILE_LOCKS_MAGIC (criu/include/magic.h)."""
 _POSIX = _REGULAR = 1
 """A lock's flag, and a descriptor's type (images/fdinfo.proto)."""
+
+
+class LockLostError(CwError):
+    """The restored job can't get back its lock on {path}: {why}. The half-made tree was removed.
+
+    Fix: somebody has locked the file during the restore. `restore --plan` names the holder.
+    """
+
+    exit_code = ExitCode.ABORTED
 
 
 def add_inherited(folder: Path, members: Sequence[Member]) -> None:
@@ -31,7 +47,38 @@ def add_inherited(folder: Path, members: Sequence[Member]) -> None:
         for one in images.descriptors(folder, member.ns_pid):
             if one.type == _REGULAR and one.fd > 2:
                 sharers.setdefault(one.id, {}).setdefault(member, one.fd)
-    found = [
+    shared = (one for group in sharers.values() if len(group) > 1 for one in group.items())
+    found = [lock for member, fd in shared for lock in _held(member, fd)]
+    if found:
+        known = images.locks(folder)
+        images.create(folder / "filelocks.img", _MAGIC, known + [lock for lock in found if lock not in known])
+
+
+def take_again(folder: Path, members: Sequence[Member], limit: timedelta) -> list[str]:
+    """When criu has released a stopped tree: take the locks that it lacks. Returns notes for the user.
+
+    criu maps files after it has locked them, and closing any descriptor of a file ends the process's POSIX
+    locks on it (criu/cr-restore.c, restore_one_alive_task). SQLite's WAL index is such a file.
+    """
+    by_pid, notes = {member.ns_pid: member for member in members}, []
+    for lock in images.locks(folder):
+        if lock.flag == _POSIX and (member := by_pid.get(lock.pid)) and lock not in _held(member, lock.fd):
+            path = os.readlink(f"/proc/{member.pid}/fd/{lock.fd}")
+            asked = FLOCK.pack(lock.type, os.SEEK_SET, lock.start, lock.len, 0)
+            if sve_bits():
+                notes.append(
+                    f"the job has lost its POSIX lock on {path}: taking it would destroy SVE registers"
+                )
+            elif why := injected.run(
+                [injected.Call(member.pid, "fcntl", (lock.fd, fcntl.F_SETLK, asked))], limit
+            ):
+                raise LockLostError(path=path, why=why)
+    return notes
+
+
+def _held(member: Member, fd: int) -> list[Any]:
+    """The process's locks through one descriptor, as criu's images have them."""
+    return [
         images.message("file_lock", "file_lock_entry")(
             flag=_POSIX,
             type=fcntl.F_WRLCK if access == "WRITE" else fcntl.F_RDLCK,
@@ -40,11 +87,5 @@ def add_inherited(folder: Path, members: Sequence[Member]) -> None:
             start=int(first),
             len=0 if last == "EOF" else int(last) + 1 - int(first),
         )
-        for group in sharers.values()
-        if len(group) > 1
-        for member, fd in group.items()
         for access, first, last in _LINE.findall(procfs.fdinfo(member.pid, fd))
     ]
-    if found:
-        known = images.locks(folder)
-        images.create(folder / "filelocks.img", _MAGIC, known + [lock for lock in found if lock not in known])

@@ -46,6 +46,10 @@ def _refused(
 _NODE, _PLACES, _PORTS = "descriptors/node.py", "files/place_restore.py", "network/listening.py"
 
 FILE = _row("regular file, open or mapped", "the same content at its path", "files/rules.py")
+LIBRARY = _row(
+    "mapped library of the system", "the same build, or the snapshot's copy", "libraries/restore.py"
+)
+CACHE = _row("mapped cache of SSSD or nscd", "nothing; it reads as stale", "daemon_caches.py")
 LOCK = _row(
     "flock, POSIX or OFD lock, read lease",
     "nobody else holds one",

@@ -6,11 +6,13 @@ from __future__ import annotations
 import os
 import shlex
 import stat
-from collections.abc import Mapping, Sequence
+import sys
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from cw_snapshot.snapshot import privileges
+from cw_snapshot.snapshot.descriptors import needs
 from cw_snapshot.snapshot.files import place_evidence
 from cw_snapshot.snapshot.files.place_evidence import Need
 from cw_snapshot.snapshot.files.records import FileRecord, leading
@@ -85,6 +87,23 @@ collector() {{
 untouched() {{
     [ ! -e "$2" ] || [ "$(stat -L -c %.9Y -- "$2")" = "$1" ] ||
         fail "$2 has been written to since; if it is a copy of the file as it was: touch -d @$1 FILE"
+}}
+
+# unlocked KIND ACCESS FIRST LAST FILE: criu would wait for ever for a lock that somebody else has.
+unlocked() {{
+    [ -e "$5" ] || return 0
+    if [ "$1" = flock ]; then
+        flock -n "--$2" -- "$5" true || fail "somebody else has locked $5; lslocks shows who"
+        return
+    fi
+    id=$(stat -L -c '%d %i' -- "$5") && device=${{id% *}}
+    device=$(printf %02x:%02x $((device >> 8 & 0xfff)) $((device & 0xff | device >> 12 & 0xfff00)))
+    id=$device:${{id#* }}
+    while read -r _ kind _ access pid file first last; do
+        case "$file $kind" in "$id POSIX" | "$id OFDLCK") ;; *) continue ;; esac
+        [ "$2-$access" = shared-READ ] || [ "$first" -gt "$4" ] ||
+            {{ [ "$last" != EOF ] && [ "$last" -lt "$3" ]; }} || fail "pid $pid has locked $5"
+    done < /proc/locks
 }}
 
 # folder MODE OWNER PATH: a temporary folder of the job is made if it is gone.
@@ -213,6 +232,14 @@ def _owner_lines(files: Sequence[FileRecord], places: Sequence[place_evidence.Pl
     ]
 
 
+def _lock_lines(metadata: Mapping[str, Any]) -> Iterator[str]:
+    for lock in needs.of_metadata(metadata).locks:
+        if lock.kind != "lease":  # criu does not wait for one
+            last = lock.start + lock.length - 1 if lock.length else sys.maxsize
+            access = "exclusive" if lock.write else "shared"
+            yield shlex.join(["unlocked", lock.kind, access, str(lock.start), str(last), lock.path])
+
+
 def _file_lines(tree: PlainTree) -> list[str]:
     """All checks, then all changes. Every word is quoted."""
     files, places = leading(tree.files), place_evidence.of_metadata(tree.metadata)
@@ -225,6 +252,7 @@ def _file_lines(tree: PlainTree) -> list[str]:
         for file in held.of_metadata(tree.metadata)
         if file.kind is held.Kind.NODE
     ]
+    checks += _lock_lines(tree.metadata)
     changes = [
         shlex.join(["folder", f"{p.mode & _PERMISSIONS or 0o700:o}", f"{p.uid}:{p.gid}", p.path])
         for p in places

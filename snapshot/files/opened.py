@@ -8,6 +8,7 @@ restore and gains nothing.
 from __future__ import annotations
 
 import os
+import stat
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -18,9 +19,10 @@ from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolut
 from cw_snapshot.snapshot.files.survey import FilesDifferError, foreign
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root, as_its_user
-from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, ForeignLinkError, hold, look
+from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, ForeignLinkError, hold, look, look_at_name
 
 _TERMINALS = ("/dev/pts/", "/dev/ptmx")
+_LINK_ITSELF = os.O_PATH | os.O_NOFOLLOW
 
 
 class OpenedFiles:
@@ -48,20 +50,23 @@ class OpenedFiles:
             if not (path := absolute(entry.reg.name)).startswith(KERNEL_S_OWN):
                 if entry.id in deleted:
                     self._check_name(str(Path(path).parent))
+                elif entry.reg.flags & _LINK_ITSELF == _LINK_ITSELF and stat.S_ISLNK(entry.reg.mode):
+                    if above := self._check_name(str(Path(path).parent), always=True):
+                        self._exposed[entry.id] = str(Path(above, Path(path).name))
                 elif exposed := self._check_name(path, entry.id):
                     self._exposed[entry.id] = exposed
         for place in imaged(folder, root):
             if place.need is Need.SOCKET:
                 self._check_name(place.path)
 
-    def _check_name(self, path: str, file_id: int = 0) -> str:
-        """Returns the resolved path if a user can change where it leads; else empty."""
+    def _check_name(self, path: str, file_id: int = 0, *, always: bool = False) -> str:
+        """Returns the resolved path if a user can change where it leads, or `always`; else empty."""
         try:
             with hold(path, self._root) as held:
                 self._check_owner(file_id, held.stat)
                 if isinstance(self._root, ContainerRoot):
                     return "" if path.startswith(_TERMINALS) else path
-                return os.readlink(held.path) if held.exposed else ""
+                return os.readlink(held.path) if always or held.exposed else ""
         except ForeignLinkError as error:
             raise FilesDifferError(count=1, evidence=[f"{path}: {error.strerror}"]) from error
         except OSError:  # criu makes terminals itself, and reports what else is missing
@@ -98,7 +103,9 @@ class OpenedFiles:
     def _why_not_inside(self, path: str, opened: os.stat_result) -> str:
         """The name proves nothing here: a file of the host may have the same."""
         try:
-            same = os.path.samestat(look(path, self._root), opened)
+            same = os.path.samestat(
+                (look_at_name if stat.S_ISLNK(opened.st_mode) else look)(path, self._root), opened
+            )
         except OSError as error:
             return f"it can't be opened: {error.strerror}"
         return "" if same else "it led to another file during the restore"

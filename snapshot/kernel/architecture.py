@@ -17,6 +17,8 @@ _NUMBERS = {
     "recvmsg": (47, 212),
     "wait4": (61, 260),
     "waitid": (247, 95),
+    "fcntl": (72, 25),
+    "mbind": (237, 235),
     "set_mempolicy": (238, 237),
     "get_mempolicy": (239, 236),
     "ioprio_set": (251, 30),

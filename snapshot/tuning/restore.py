@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
-import subprocess
+import struct
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -14,29 +14,19 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot import injected
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number, sve_bits
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.kernel.vm_io import Piece
 from cw_snapshot.snapshot.memory.pages import ProcessSink
-from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.tuning import allocations, fitting, policies, tcp_options
 from cw_snapshot.snapshot.tuning.records import Policy, Process, Threads, Tuning
 from cw_snapshot.snapshot.tuning.survey import IOPRIO_OF_THREAD
 
 Write = Callable[[int, Sequence[Piece]], None]
 _LIBC = ctypes.CDLL(None, use_errno=True)
-
-
-class NumaPolicyFailedError(CwError):
-    """Setting the job's NUMA policies failed in the middle: {why}. The half-made tree was removed.
-
-    Fix: restore again, and let nothing signal or trace the job meanwhile.
-    """
-
-    exit_code = ExitCode.ABORTED
 
 
 class RestoredTuning:
@@ -92,10 +82,10 @@ class RestoredTuning:
     def apply(self, init: int, tree: Tree, limit: timedelta) -> list[str]:
         """Tune a tree that criu has released, and that is still stopped. Returns notes for the user.
 
-        :raises NumaPolicyFailedError: a thread may have been left changed.
+        :raises InjectedCallFailedError: a thread may have been left changed.
         """
         failed: dict[str, str] = {}
-        calls: list[str] = []
+        calls: list[injected.Call] = []
         with suppress(OSError, procfs.ProcessGoneError):
             if self._giver and os.sched_getaffinity(init) != self._cpus:  # they have inherited ours
                 for tid in (init, *(tid for m in tree.living for tid in procfs.thread_ids(m.pid))):
@@ -109,7 +99,7 @@ class RestoredTuning:
                     except OSError as error:
                         failed.setdefault(what, f"pid {process.pid}: {error.strerror}")
                 calls += _calls(process, member.pid, tids)
-        if calls and not sve_bits() and (why := _set_policies(calls, tree, limit)):
+        if calls and not sve_bits() and (why := injected.run(calls, limit)):
             failed["NUMA policy"] = why
         return [f"the job's {what} could not be restored ({why})" for what, why in failed.items()]
 
@@ -177,33 +167,16 @@ def _set_io_priority(tid: int, priority: int) -> None:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
-def _calls(process: Process, pid: int, tids: Mapping[int, int]) -> list[str]:
-    """Lines for criu_cow_c/mempolicy.c: only a thread itself can set a policy."""
-    wanted = [(pid, r.start, r.end - r.start, r.policy) for r in process.ranges]
-    wanted += [
-        (tids[t], 0, 0, one.policy) for one in process.threads if one.policy for t in one.tids if t in tids
-    ]
-    if not wanted:
-        return []
-    code = next((m.start for m in procfs.mappings(pid) if m.perms == "r-xp" and m.inode), 0)
-    return [
-        " ".join(map(str, (tid, code, start, size, policy.mode, *policies.mask(policy))))
-        for tid, start, size, policy in wanted
-    ]
+def _calls(process: Process, pid: int, tids: Mapping[int, int]) -> Iterator[injected.Call]:
+    """Only a thread itself can set a policy."""
 
+    def arguments(policy: Policy) -> tuple[int, bytes, int]:
+        words = policies.mask(policy)
+        return policy.mode, struct.pack(f"={len(words)}Q", *words), 64 * len(words) + 1
 
-def _set_policies(calls: Sequence[str], tree: Tree, limit: timedelta) -> str:
-    """Why the first call that failed did; empty if none did."""
-    command = [program("cw-mempolicy"), str(procfs.namespace(tree.root.pid, "pid"))]
-    try:
-        done = subprocess.run(
-            command,
-            input="\n".join(calls),
-            stdout=subprocess.PIPE,
-            text=True,
-            timeout=limit.total_seconds(),
-            check=True,
-        )
-    except subprocess.SubprocessError as error:
-        raise NumaPolicyFailedError(why=str(error).rstrip(".")) from error
-    return done.stdout.partition("\n")[0]
+    for r in process.ranges:
+        yield injected.Call(pid, "mbind", (r.start, r.end - r.start, *arguments(r.policy)))
+    for one in process.threads:
+        for tid in filter(None, map(tids.get, one.tids)):
+            if one.policy:
+                yield injected.Call(tid, "set_mempolicy", arguments(one.policy))

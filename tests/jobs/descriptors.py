@@ -19,10 +19,12 @@ import socket
 import stat
 import struct
 import sys
+import threading
 import time
 import traceback
 import tty
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 Kind = Callable[[Path], Iterator[object]]
@@ -73,6 +75,12 @@ def keeps_locks(fd: int) -> Iterator[None]:
     before = locks(fd)
     yield
     assert before and locks(fd) == before, locks(fd)
+
+
+def own_group() -> Path:
+    """Of the pids controller."""
+    groups = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+    return Path(f"/sys/fs/cgroup/pids{groups['pids']}" if "pids" in groups else f"/sys/fs/cgroup{groups['']}")
 
 
 def echoes(near: socket.socket, far: socket.socket) -> None:
@@ -188,6 +196,26 @@ def node_status(_: Path) -> Iterator[None]:
     assert all(os.pread(fd, 99, 0) for fd in fds)
 
 
+@taken
+def own_status(_: Path) -> Iterator[None]:
+    """Of the process, of a thread, and of a thread that has ended."""
+    fds = [os.open(f"/proc/{name}/stat", os.O_RDONLY) for name in ("self", "thread-self")]
+    thread = threading.Thread(target=lambda: fds.append(os.open("/proc/thread-self/stat", os.O_RDONLY)))
+    thread.start()
+    thread.join()
+    yield
+    assert [int(os.pread(fd, 99, 0).split()[0]) for fd in fds[:2]] == [os.getpid()] * 2
+    with suppress(ProcessLookupError):
+        raise AssertionError(os.pread(fds[2], 99, 0))
+
+
+@taken
+def cgroup_file(_: Path) -> Iterator[None]:
+    fd = os.open(own_group() / "cgroup.procs", os.O_RDONLY)
+    yield
+    assert os.path.samestat(os.fstat(fd), (own_group() / "cgroup.procs").stat())
+
+
 # -- locks ------------------------------------------------------------------------------------------
 
 
@@ -230,6 +258,14 @@ def inherited_lock(path: Path) -> Iterator[None]:
     yield
     os.write(ask, b"x")
     assert os.waitpid(pid, 0)[1] == 0
+
+
+@taken
+def mapped_lock(path: Path) -> Iterator[None]:
+    """As SQLite has on its WAL index, and LMDB on its lock table."""
+    with mmap.mmap(fd := filled(path), 0):
+        fcntl.lockf(fd, fcntl.LOCK_EX, 10, 100)
+        yield from keeps_locks(fd)
 
 
 @taken
@@ -441,6 +477,19 @@ def abstract_listener(path: Path) -> Iterator[None]:
     server = socket.create_server(f"\0{path.name}", family=socket.AF_UNIX)
     yield
     accepts(server, f"\0{path.name}", socket.AF_UNIX)
+
+
+@taken
+def to_collector(path: Path) -> Iterator[None]:
+    """As to syslog: the other end is the test's. A send arrives if a collector is there, and else fails."""
+    (sock := socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)).connect(str(path))
+    yield
+    try:
+        sock.send(b"later")
+    except OSError:
+        assert not path.exists()
+    else:
+        assert path.exists()
 
 
 # -- what no restore brings back --------------------------------------------------------------------

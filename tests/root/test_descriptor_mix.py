@@ -22,6 +22,7 @@ from cw_snapshot.snapshot.network.spaces import network_of
 from tests import surroundings
 from tests.engine import Engine, eventually
 from tests.jobs import descriptors as job
+from tests.root import test_export
 from tests.surroundings import CHANGES, OF_THE_NODE
 from tests.take_here import after, take_here
 
@@ -29,13 +30,13 @@ pytestmark = [pytest.mark.root, pytest.mark.usefixtures("network")]
 
 
 @pytest.fixture
-def network(engine: Engine) -> Iterator[None]:
-    """The test and its commands get a network namespace of their own."""
+def network(engine: Engine, lasting: Path) -> Iterator[None]:
+    """The test and its commands get a network namespace of their own, with a daemon in it."""
     keeper = engine.other_process(["unshare", "--net", "sleep", "infinity"])
     eventually(
         "it has one", lambda: procfs.namespace(keeper.pid, "net") != procfs.namespace(os.getpid(), "net")
     )
-    with network_of(keeper.pid):
+    with network_of(keeper.pid), surroundings.collector(lasting / "to_collector"):
         surroundings.ip("link set lo up")
         surroundings.ip(f"address add {job.ADDRESS}/32 dev lo")
         surroundings.add_interface()
@@ -85,7 +86,7 @@ def restore_after_changes(engine: Engine, top: Path, kinds: Sequence[str], dice:
             for words in named:
                 broken.pop(words).close()
         engine.restore("latest:mix")
-    is_right(engine, top)
+        is_right(engine, top)
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 12))])
@@ -160,3 +161,17 @@ def test_pipes_to_the_outside(engine: Engine, lasting: Path) -> None:
     assert re.search(
         rf"fd {near} -> .*held by pid {os.getpid()} .* fd {far}$", found["pipe-outside"]["evidence"]
     )
+
+
+def test_an_export_does_not_wait_for_locks(engine: Engine, lasting: Path) -> None:
+    start(engine, lasting, ["flock", "posix_lock"])
+    engine.take("mix", "--stop")
+    script = test_export.export(engine, "mix")
+    for kind in ("flock", "posix_lock"):
+        with CHANGES[kind][0](lasting / kind):
+            refused = test_export.start(engine, script, stderr=subprocess.PIPE)
+            assert f"has locked {lasting / kind}" in refused.communicate(timeout=60)[1].decode()
+    with CHANGES["posix_lock"][2](lasting / "posix_lock"):  # other bytes
+        (lasting / "go").touch()
+        assert test_export.start(engine, script).wait(60) == 0
+    assert engine.log("mix") == ["ready", "end"]

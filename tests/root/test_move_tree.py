@@ -24,6 +24,7 @@ from cw_snapshot.snapshot.move.bystander import Bystander
 from cw_snapshot.snapshot.move.departure import CopyLostError
 from cw_snapshot.snapshot.move.parked import Parked
 from cw_snapshot.snapshot.network.addresses import AddressMap
+from cw_snapshot.snapshot.restore import RestoreRefusedError
 from tests.criu_variants import Variant, criu_of
 from tests.engine import alive, eventually
 from tests.mover import LIMITS, Job, Move, on
@@ -165,6 +166,19 @@ def test_obstacles_are_found_before_any_pause(job: Job) -> None:
         outline = departure.outline() | {"bytes": 1 << 60, "mapped": [str(job.folder / "absent.so")]}
         codes = {finding.code for finding in check(outline, AddressMap({}), job.criu)}
     assert codes == {"file-lock", "port-in-use", "no-room", "file-missing"}
+
+
+def test_a_lock_that_the_source_holds_on_a_shared_file_stops_the_move(job: Job) -> None:
+    """It came too late for the outline. criu would wait for it at the destination."""
+    move = Move(job)
+    move.ahead()
+    job.ask("lock")
+    move.skeleton()
+    with pytest.raises(RestoreRefusedError) as refused:
+        move.park()
+    move.abort()
+    assert f"{job.folder / 'written'} (flock), held by pid {job.root} (" in refused.value.evidence[0]
+    assert job.ask("talk").endswith("[])\n")
 
 
 def test_a_tree_is_lost_as_soon_as_its_init_is_killed(job: Job) -> None:

@@ -21,16 +21,12 @@ _FLOCK = struct.Struct("hhqqi4x")
 
 def imaged(folder: Path, files: Iterable[FileRecord]) -> list[str]:
     """The paths of those `files` on which the job holds a lock of any kind, by criu's images in `folder`."""
-    if not (image := folder / "filelocks.img").exists():
-        return []
     holders: dict[int, set[int]] = {}
-    for lock in images.load(image, "file_lock", "file_lock_entry"):
+    for lock in images.locks(folder):
         holders.setdefault(lock.pid, set()).add(lock.fd)
     locked: set[int] = set()
     for ns_pid, fds in holders.items():
-        (ids,) = images.load(folder / f"ids-{ns_pid}.img", "core", "task_kobj_ids_entry")
-        table = images.load(folder / f"fdinfo-{ids.files_id}.img", "fdinfo", "fdinfo_entry")
-        locked.update(entry.id for entry in table if entry.fd in fds)
+        locked.update(entry.id for entry in images.descriptors(folder, ns_pid) if entry.fd in fds)
     return sorted({record.path for record in files if record.id in locked})
 
 

@@ -1,8 +1,8 @@
-/* cw-mempolicy: makes stopped threads call set_mempolicy(2) and mbind(2), which act only on their caller.
+/* cw-call: makes stopped threads run system calls that act only on their caller (snapshot/injected.py).
  *
  * argument: the inode of the threads' pid namespace.
- * stdin: TID CODE START BYTES MODE and the 16 words of the node mask, for each call. CODE is private, readable
- * code of the process; BYTES is 0 for the thread's own policy.
+ * stdin: TID CODE NUMBER POINTER, 5 arguments and 16 words of data, for each call. CODE is private, readable
+ * code of the process; argument number POINTER becomes the address of the data, which the call may only read.
  * stdout: a line for each call that failed and changed nothing. The exit status is 1 if a thread may be harmed.
  *
  * The threads stay stopped, as in rewind_stopped.c.
@@ -18,18 +18,19 @@
 #include <string.h>
 #include <sys/wait.h>
 
-enum { MASK_WORDS = 16, WORDS = 1 + MASK_WORDS };
+enum { ARGUMENTS = 5, WORDS = 1 + 16 };
 
 struct request {
+	struct cw_call call;
 	pid_t tid;
-	uint64_t code, start, bytes, mode;
-	uint64_t word[WORDS]; /* what goes to CODE: the stub, then the mask */
+	uint64_t code;
+	uint64_t word[WORDS]; /* what goes to CODE: the stub, then the data */
 };
 
 static void must(long failed, const char *what)
 {
 	if (failed) {
-		fprintf(stderr, "cw-mempolicy: %s failed\n", what);
+		fprintf(stderr, "cw-call: %s failed\n", what);
 		exit(1);
 	}
 }
@@ -43,10 +44,8 @@ static void poke(const struct request *r, const uint64_t *word)
 /* Returns 0 or an errno. */
 static int call_in_thread(struct request *r)
 {
-	const uint64_t all_signals = ~0ull, mask = r->code + sizeof(uint64_t), nodes = 64 * MASK_WORDS + 1;
-	struct cw_call own = { .pid = r->tid, .nr = SYS_set_mempolicy, .arg = { r->mode, mask, nodes } };
-	struct cw_call range = { .pid = r->tid, .nr = SYS_mbind, .arg = { r->start, r->bytes, r->mode, mask, nodes } };
-	struct cw_call *call = r->bytes ? &range : &own;
+	const uint64_t all_signals = ~0ull;
+	struct cw_call *call = &r->call;
 	struct user_regs_struct regs;
 	uint64_t blocked, saved[WORDS];
 
@@ -85,11 +84,18 @@ static int visit(struct request *r, uint64_t space)
 int main(int argc, char **argv)
 {
 	struct request r;
+	unsigned pointer;
+	long number;
 
 	must(argc != 2, "reading the argument");
-	while (scanf("%d %" SCNu64 " %" SCNu64 " %" SCNu64 " %" SCNu64, &r.tid, &r.code, &r.start, &r.bytes, &r.mode) == 5) {
+	while (scanf("%d %" SCNu64 " %ld %u", &r.tid, &r.code, &number, &pointer) == 4) {
+		r.call = (struct cw_call){ .pid = r.tid, .nr = number };
+		for (int i = 0; i < ARGUMENTS; i++)
+			must(scanf("%" SCNu64, &r.call.arg[i]) != 1, "reading an argument");
 		for (int i = 1; i < WORDS; i++)
-			must(scanf("%" SCNu64, &r.word[i]) != 1, "reading a mask");
+			must(scanf("%" SCNu64, &r.word[i]) != 1, "reading the data");
+		must(pointer >= ARGUMENTS, "placing the data");
+		r.call.arg[pointer] = r.code + sizeof(*r.word);
 		int error = visit(&r, strtoull(argv[1], NULL, 10));
 		if (error)
 			printf("thread %d: %s\n", r.tid, strerror(error));

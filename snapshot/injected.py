@@ -1,0 +1,74 @@
+"""System calls that only a task itself can make, run in the stopped threads of a restored tree."""
+
+from __future__ import annotations
+
+import struct
+import subprocess
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.architecture import call_number
+from cw_snapshot.snapshot.native import program
+
+_ARGUMENTS, _WORDS = 5, struct.Struct("=16Q")
+"""criu_cow_c/call.c."""
+
+
+class InjectedCallFailedError(CwError):
+    """A system call in the restored job failed in the middle: {why}. The half-made tree was removed.
+
+    Fix: restore again, and let nothing signal or trace the job meanwhile.
+    """
+
+    exit_code = ExitCode.ABORTED
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One call in one thread."""
+
+    tid: int
+    name: str
+    arguments: tuple[int | bytes, ...]
+    """Exactly one is bytes, at most 128: the call gets their address."""
+
+
+def run(calls: Sequence[Call], limit: timedelta) -> str:
+    """Run calls in threads of one pid namespace. That destroys their SVE registers.
+
+    :returns: why the first call that failed did; empty if none did.
+    :raises InjectedCallFailedError: a thread may have been left changed.
+    """
+    if not calls:
+        return ""
+    code = {tid: _code_of(tid) for tid in {call.tid for call in calls}}
+    try:
+        done = subprocess.run(
+            [program("cw-call"), str(procfs.namespace(calls[0].tid, "pid"))],
+            input="\n".join(_line(call, code[call.tid]) for call in calls),
+            stdout=subprocess.PIPE,
+            text=True,
+            timeout=limit.total_seconds(),
+            check=True,
+        )
+    except subprocess.SubprocessError as error:
+        raise InjectedCallFailedError(why=str(error).rstrip(".")) from error
+    return done.stdout.partition("\n")[0]
+
+
+def _code_of(tid: int) -> int:
+    """Where a process has private code. The program's comes early, so we don't read all its mappings."""
+    with (procfs.PROC / f"{tid}/maps").open("rb") as maps:
+        rows = map(bytes.split, maps)
+        return next((int(r[0].split(b"-")[0], 16) for r in rows if r[1] == b"r-xp" and r[4] != b"0"), 0)
+
+
+def _line(call: Call, code: int) -> str:
+    ((pointer, data),) = ((at, one) for at, one in enumerate(call.arguments) if isinstance(one, bytes))
+    numbers = [0 if isinstance(one, bytes) else one for one in call.arguments]
+    numbers += [0] * (_ARGUMENTS - len(numbers))
+    words = _WORDS.unpack(data.ljust(_WORDS.size, b"\0"))
+    return " ".join(map(str, (call.tid, code, call_number(call.name), pointer, *numbers, *words)))
