@@ -21,6 +21,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 
 from cw_snapshot.snapshot.kernel import nft
+from cw_snapshot.snapshot.kernel.netlink import ATTRIBUTE, NESTED, REQUEST_ALL, REQUEST_WITH_ACK, attributes
 
 Ends = tuple[IPv4Address | IPv6Address, int, IPv4Address | IPv6Address, int]
 """Address and port of both endpoints."""
@@ -31,11 +32,8 @@ _NOT_TRACKED = (errno.ENOENT, errno.EINVAL)
 # linux/netlink.h and linux/netfilter/nfnetlink_conntrack.h
 _HEADER = struct.Struct("=IHHIIB3x")
 _ERROR_CODE = struct.Struct("=16xi")
-_ATTRIBUTE = struct.Struct("=HH")
 _ERROR, _GET, _DELETE = 2, 0x101, 0x102
-_REQUEST_WITH_ACK, _REQUEST_ALL = 5, 0x301
 _DONE = 3
-_NESTED = 0x8000
 _ORIGINAL, _REPLY = 1, 2
 _ADDRESSES, _PORTS = 1, 2
 _V4_SOURCE, _V6_SOURCE = 1, 3
@@ -107,7 +105,7 @@ def tracked_at(protocol: int, ports: Collection[tuple[str, int]]) -> list[Ends]:
 def _tuples() -> Iterator[bytes]:
     """The original direction of everything that is tracked."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, nft.NETLINK_NETFILTER) as sock:
-        sock.send(_HEADER.pack(_HEADER.size, _GET, _REQUEST_ALL, 0, 0, socket.AF_UNSPEC))
+        sock.send(_HEADER.pack(_HEADER.size, _GET, REQUEST_ALL, 0, 0, socket.AF_UNSPEC))
         data = b""
         while data := data or sock.recv(1 << 16):
             length, kind, *_ = _HEADER.unpack_from(data)
@@ -135,19 +133,9 @@ def reverse(ends: Ends) -> Ends:
     return ends[2], ends[3], ends[0], ends[1]
 
 
-def attributes(data: bytes) -> dict[int, bytes]:
-    """The netlink attributes in some bytes, by type (netlink(7))."""
-    found, at = {}, 0
-    while at + _ATTRIBUTE.size <= len(data):
-        length, kind = _ATTRIBUTE.unpack_from(data, at)
-        found[kind & ~_NESTED] = data[at + _ATTRIBUTE.size : at + length]
-        at += max(length + -length % 4, _ATTRIBUTE.size)
-    return found
-
-
 def _attribute(kind: int, *parts: bytes) -> bytes:
     data = b"".join(parts)
-    return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(data), kind) + data + bytes(-len(data) % 4)
+    return ATTRIBUTE.pack(ATTRIBUTE.size + len(data), kind) + data + bytes(-len(data) % 4)
 
 
 def _ends(data: bytes) -> Ends:
@@ -164,11 +152,11 @@ def _request(verb: int, protocol: int, ends: Ends) -> bytes:
     ports = _attribute(_SPORT, sport.to_bytes(2, "big")), _attribute(_DPORT, dport.to_bytes(2, "big"))
     # The kernel searches the tuples of both directions, whichever attribute it comes in.
     body = _attribute(
-        _ORIGINAL | _NESTED,
-        _attribute(_ADDRESSES | _NESTED, *addresses),
-        _attribute(_PORTS | _NESTED, _attribute(_PROTOCOL, bytes([protocol])), *ports),
+        _ORIGINAL | NESTED,
+        _attribute(_ADDRESSES | NESTED, *addresses),
+        _attribute(_PORTS | NESTED, _attribute(_PROTOCOL, bytes([protocol])), *ports),
     )
-    return _HEADER.pack(_HEADER.size + len(body), verb, _REQUEST_WITH_ACK, 0, 0, family) + body
+    return _HEADER.pack(_HEADER.size + len(body), verb, REQUEST_WITH_ACK, 0, 0, family) + body
 
 
 @lru_cache(maxsize=1)

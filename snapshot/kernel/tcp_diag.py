@@ -9,18 +9,24 @@ import errno
 import os
 import socket
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from enum import IntEnum
 from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
+from cw_snapshot.snapshot.kernel.netlink import (
+    BY_FAMILY,
+    REQUEST,
+    REQUEST_ALL,
+    REQUEST_WITH_ACK,
+    ask,
+    sock_diag,
+)
+
 Address = IPv4Address | IPv6Address
 
-# linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h
-_NETLINK_SOCK_DIAG = 4
-_ERROR, _DONE, _BOTH_FAMILIES, _BY_FAMILY, _DESTROY = 2, 3, 18, 20, 21
-_REQUEST, _REQUEST_WITH_ACK, _REQUEST_ALL = 1, 5, 0x301
-_HEADER = struct.Struct("=IHHII")
+# linux/sock_diag.h and linux/inet_diag.h
+_BOTH_FAMILIES, _DESTROY = 18, 21
 _ENDS = struct.Struct("!HH16s16s4x")
 _ANY_COOKIE = b"\xff" * 8
 _ID = slice(4, 52)
@@ -73,24 +79,24 @@ def sockets(*states: State, port: int = 0) -> list[Socket]:
     """
     # The older request walks the kernel's table once for both families.
     wanted = _ENDS.pack(port, 0, b"", b"") + _ANY_COOKIE + struct.pack("=II", sum(1 << s for s in states), 0)
-    with _netlink() as link:
-        return list(map(_parsed, _ask(link, _BOTH_FAMILIES, _REQUEST_ALL, bytes(4) + wanted)))
+    with sock_diag() as link:
+        return list(map(_parsed, ask(link, _BOTH_FAMILIES, REQUEST_ALL, bytes(4) + wanted)))
 
 
 def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> None:
     """Destroy what remains of closed connections with these local and remote ends. It stays on a kernel
     without CONFIG_INET_DIAG_DESTROY, and before Linux 6.0 in TIME_WAIT."""
     closed = (*DELIVERING, State.FIN_WAIT2, State.TIME_WAIT)
-    with _netlink() as link:
+    with sock_diag() as link:
         for local, local_port, remote, remote_port in connections:
             family = socket.AF_INET if local.version == 4 else socket.AF_INET6
             head = struct.pack("=BB2xI", family, socket.IPPROTO_TCP, 0)
             ends = _ENDS.pack(local_port, remote_port, local.packed, remote.packed)
             try:
-                found = next(_ask(link, _BY_FAMILY, _REQUEST, head + ends + _ANY_COOKIE))
+                found = next(ask(link, BY_FAMILY, REQUEST, head + ends + _ANY_COOKIE))
                 if (sock := _parsed(found)).state in closed and not sock.inode:
                     # The cookie makes sure that it is still that socket.
-                    list(_ask(link, _DESTROY, _REQUEST_WITH_ACK, head + ends + found[_ID][-8:]))
+                    list(ask(link, _DESTROY, REQUEST_WITH_ACK, head + ends + found[_ID][-8:]))
             except OSError as error:
                 if error.errno not in (errno.ENOENT, errno.ESTALE, errno.EOPNOTSUPP):
                     raise
@@ -98,34 +104,15 @@ def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> 
 
 def can_destroy_time_wait() -> bool:
     """Whether :func:`destroy_closed` works for every state."""
-    with _netlink() as link:
+    with sock_diag() as link:
         nobody = (
             struct.pack("=BB2xI", socket.AF_INET, socket.IPPROTO_TCP, 0) + bytes(_ENDS.size) + _ANY_COOKIE
         )
         try:
-            list(_ask(link, _DESTROY, _REQUEST_WITH_ACK, nobody))
+            list(ask(link, _DESTROY, REQUEST_WITH_ACK, nobody))
         except OSError as error:
             return error.errno == errno.ENOENT and int(os.uname().release.partition(".")[0]) >= 6
     return False
-
-
-def _netlink() -> socket.socket:
-    return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
-
-
-def _ask(link: socket.socket, kind: int, flags: int, body: bytes) -> Iterator[bytes]:
-    link.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, 0, 0) + body)
-    while True:
-        data, at = link.recv(1 << 16), 0
-        while at < len(data):
-            length, kind, *_ = _HEADER.unpack_from(data, at)
-            answer = data[at + _HEADER.size : at + length]
-            if kind in (_ERROR, _DONE):
-                if code := -struct.unpack_from("=i", answer)[0]:
-                    raise OSError(code, f"sock_diag: {os.strerror(code)}")
-                return
-            yield answer
-            at += length + -length % 4
 
 
 def _parsed(answer: bytes) -> Socket:

@@ -14,6 +14,7 @@ from typing import Any
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import netlink
 from cw_snapshot.snapshot.unix import diag
 from cw_snapshot.snapshot.unix.backlog import NotAcceptedError
 from cw_snapshot.snapshot.unix.findings import CLOSED
@@ -44,7 +45,8 @@ def mend(folder: Path) -> list[Finding]:
     if not ours:
         return []
     data = notes.read_bytes()
-    real, names = diag.parse(data, ours), _peer_names(data)
+    answers = (body for kind, body in netlink.messages(data) if kind == netlink.BY_FAMILY)
+    real, names = diag.parse(answers, ours), _peer_names(data)
     listeners = {client: one for one in real.values() for client in one.waiting}
     next_id, found = max(entry.id for entry in entries) + 1, []
     for inode, end in real.items():
@@ -72,7 +74,7 @@ def mend(folder: Path) -> list[Finding]:
 
 def _peer_names(data: bytes) -> dict[int, bytes]:
     size = _INODE_AND_FAMILY.size
-    bodies = (body for kind, body in diag.messages(data) if kind == _PEER_NAME and len(body) >= size)
+    bodies = (body for kind, body in netlink.messages(data) if kind == _PEER_NAME and len(body) >= size)
     return {_INODE_AND_FAMILY.unpack_from(body)[0]: body[size:] for body in bodies}
 
 

@@ -41,4 +41,4 @@ def test_only_an_idle_connection_to_a_known_service_is_silent(
 def test_damaged_answers_are_parsed(attributes: list[tuple[int, int, bytes]], tail: bytes) -> None:
     body = struct.pack("=xBBxI8x", 1, 1, 7)
     body += b"".join(struct.pack("=HH", size, kind) + data for size, kind, data in attributes)
-    assert diag.parse(struct.pack("=IH10x", 16 + len(body), 20) + body + tail)[7].state == 1
+    assert diag.parse([body + tail, tail[:15]])[7].state == 1

@@ -5,10 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from hypothesis import given, settings
-from hypothesis import strategies as st
-
-from cw_snapshot.snapshot.kernel import conntrack
 from cw_snapshot.snapshot.network import route_records
 from cw_snapshot.snapshot.network.route_records import Flow, Record
 from cw_snapshot.snapshot.network.routes import switched
@@ -32,9 +28,3 @@ def test_switching_twice_changes_nothing_on_the_way_out_or_home() -> None:
         record, old = switched(replace(record, fenced=((FLOW, old, new),)), routes), new
         assert switched(record, routes) == record
         assert record.empty if new == FLOW.remote else record.flows == ((FLOW, new),)
-
-
-@settings(derandomize=True, deadline=None)
-@given(st.binary(max_size=64))
-def test_any_bytes_parse_as_netlink_attributes(data: bytes) -> None:
-    assert sum(map(len, conntrack.attributes(data).values())) <= len(data)

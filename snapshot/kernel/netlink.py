@@ -1,0 +1,56 @@
+"""Netlink's messages and attributes (netlink(7)), and requests to sock_diag(7)."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+from collections.abc import Iterator
+
+# linux/netlink.h and linux/sock_diag.h
+REQUEST, REQUEST_WITH_ACK, REQUEST_ALL = 1, 5, 0x301
+BY_FAMILY = 20
+NESTED = 0x8000
+ATTRIBUTE = struct.Struct("=HH")
+_NETLINK_SOCK_DIAG = 4
+_ERROR, _DONE = 2, 3
+_HEADER = struct.Struct("=IHHII")
+
+
+def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """The type and body of each message in some bytes."""
+    at = 0
+    while at + _HEADER.size <= len(data):
+        length, kind, *_ = _HEADER.unpack_from(data, at)
+        yield kind, data[at + _HEADER.size : at + length]
+        at += max(length + -length % 4, _HEADER.size)
+
+
+def attributes(data: bytes) -> dict[int, bytes]:
+    """The attributes in some bytes, by type."""
+    found, at = {}, 0
+    while at + ATTRIBUTE.size <= len(data):
+        length, kind = ATTRIBUTE.unpack_from(data, at)
+        found[kind & ~NESTED] = data[at + ATTRIBUTE.size : at + length]
+        at += max(length + -length % 4, ATTRIBUTE.size)
+    return found
+
+
+def sock_diag() -> socket.socket:
+    """A socket for :func:`ask`, about this thread's network namespace."""
+    return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
+
+
+def ask(link: socket.socket, kind: int, flags: int, body: bytes) -> Iterator[bytes]:
+    """The bodies of the answers to a request. After a plain :data:`REQUEST`, take only the first.
+
+    :raises OSError: the kernel's error.
+    """
+    link.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, 0, 0) + body)
+    while True:
+        for told, answer in messages(link.recv(1 << 16)):
+            if told in (_ERROR, _DONE):
+                if code := -struct.unpack_from("=i", answer)[0]:
+                    raise OSError(code, f"sock_diag: {os.strerror(code)}")
+                return
+            yield answer
