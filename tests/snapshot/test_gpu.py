@@ -104,9 +104,8 @@ def planned(monkeypatch: pytest.MonkeyPatch, *now: Gpu) -> list[Finding]:
     monkeypatch.setattr(NodeRestore, "plan", lambda *_: ([], []))
     monkeypatch.setattr(gpu_inventory, "read", lambda: now)
     used = {"gpus": saved(gpu("a"), gpu("b")), "bytes": {"a": 80 * MIB, "b": 5 * MIB}}
-    return GpuNodeRestore({"files": [], "places": [], "gpu": used}, criu=find_criu()).plan(FilePolicy.REFUSE)[
-        0
-    ]
+    metadata = {"files": [], "places": [], "processes": [{}], "gpu": used}
+    return GpuNodeRestore(metadata, criu=find_criu()).plan(FilePolicy.REFUSE)[0]
 
 
 @pytest.mark.usefixtures("driver")

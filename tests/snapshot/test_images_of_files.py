@@ -82,7 +82,9 @@ def test_a_failed_restore_removes_its_ghosts(tmp_path: Path) -> None:
     """criu does so itself, unless it was killed."""
     ghost = tmp_path / "x.cr.1.ghost"
     ghost.touch()
-    node = NodeRestore({"files": [], "places": []}, criu=Criu(Path("criu"), (4, 1), Path()))
+    node = NodeRestore(
+        {"files": [], "places": [], "processes": [{}]}, criu=Criu(Path("criu"), (4, 1), Path())
+    )
     node._files._ghosts = [ghost]
     node.abort()
     assert not ghost.exists()
