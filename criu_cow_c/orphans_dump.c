@@ -30,14 +30,16 @@ int cw_show_orphans(pid_t pid, const char *name, int real)
 	char *line = NULL;
 	size_t room = 0;
 
-	if (children ? pid != orphans->root || atoi(name + strlen("task/")) != pid : !cw_pids_has(&orphans->list, pid))
+	if (children && (pid != orphans->root || atoi(name + strlen("task/")) != pid))
 		return real;
 	FILE *from = fdopen(real, "r");
 	int made = memfd_create("cw-orphans", MFD_CLOEXEC), failed = !from || made < 0;
 	/* criu takes a child with another parent for a reused pid (compel/src/lib/infect.c, compel_wait_task). */
-	while (!failed && getline(&line, &room, from) > 0)
-		failed = (strncmp(line, "PPid:", strlen("PPid:")) ? dprintf(made, "%s", line) :
-								     dprintf(made, "PPid:\t%d\n", orphans->root)) < 0;
+	for (pid_t process = 0; !failed && getline(&line, &room, from) > 0;) {
+		sscanf(line, "Tgid: %d", &process); /* it asks each thread */
+		int moved = !strncmp(line, "PPid:", strlen("PPid:")) && cw_pids_has(&orphans->list, process);
+		failed = (moved ? dprintf(made, "PPid:\t%d\n", orphans->root) : dprintf(made, "%s", line)) < 0;
+	}
 	for (size_t i = 0; children && !failed && i < orphans->list.count; i++)
 		failed = dprintf(made, "%d ", orphans->list.pid[i]) < 0;
 	failed = failed || ferror(from) || lseek(made, 0, SEEK_SET);

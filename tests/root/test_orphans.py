@@ -23,7 +23,7 @@ pytestmark = pytest.mark.root
 MOVER = Path(__file__).parent.parent / "jobs" / "mover.py"
 
 HELPERS = """
-import ctypes, os, signal, subprocess, sys, time
+import ctypes, os, signal, subprocess, sys, threading, time
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
 if sys.argv[1:]: assert ctypes.CDLL(None).prctl(36, 1, 0, 0, 0) == 0
 shared = os.urandom(1 << 20)
@@ -32,6 +32,7 @@ def orphan(before, after):
         before()
         if os.fork(): os._exit(0)
         after()
+        threading.Thread(target=time.sleep, args=[999], daemon=True).start()
         copy = hash(shared)
         while hash(bytes(bytearray(shared))) == copy: time.sleep(0.2)
         os._exit(1)
