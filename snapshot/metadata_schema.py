@@ -163,7 +163,7 @@ _TREE: Shape = {
         {
             "path": _text,
             "kind": lambda found: found in list(Kind),
-            **dict.fromkeys(("writes?", "folder?", "pinned?", "watch?"), _flag),
+            **dict.fromkeys(("writes?", "folder?", "pinned?", "watch?", "denied?"), _flag),
             "group?": {
                 "version": lambda found: found in (1, 2),
                 "controller": _text,

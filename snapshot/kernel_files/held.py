@@ -46,6 +46,8 @@ class Held:
     pinned: bool = False
     """It is more than a descriptor: mapped, in an epoll set, in flight, or a working directory."""
     watch: bool = False
+    denied: bool = False
+    """Its holder could not open it again: it is of a process that is no longer dumpable (prctl(2))."""
     group: GroupFile | None = None
 
 
@@ -91,11 +93,26 @@ class Images:
                 writes=reg.flags & images.O_ACCMODE != os.O_RDONLY,
                 folder=stat.S_ISDIR(reg.mode),
                 pinned=reg.id in pinned or reg.id not in self.descriptors,
+                denied=self._is_denied(folder, reg, threads),
             )
             self.files.append((reg, held))
         for handle in handles:
             path = os.fsdecode(handle.path)
             self.watches.append((handle, Held(path, kind_of(path, threads, fds), watch=True)))
+
+    def _is_denied(self, folder: Path, reg: Any, threads: Mapping[int, Collection[int]]) -> bool:
+        """The files of such a process belong to root, and only it passes their ptrace check (proc_pid(5))."""
+        match = OF_TASK.fullmatch(absolute(reg.name))
+        process = next((p for p, tids in threads.items() if match and int(match[1]) in tids), 0)
+        if (
+            not (mm := folder / f"mm-{process}.img").exists()
+            or images.load(mm, "mm", "mm_entry")[0].dumpable == 1
+        ):
+            return False
+        open_to_all = reg.mode & stat.S_IROTH and reg.flags & images.O_ACCMODE == os.O_RDONLY
+        holders = {d.ns_pid for d in self.descriptors.get(reg.id, ())} - ({process} if open_to_all else set())
+        cores = (images.load(folder / f"core-{pid}.img", "core", "core_entry")[0] for pid in holders)
+        return any(core.thread_core.creds.fsuid for core in cores)
 
     def _read_tasks(self, folder: Path) -> tuple[dict[int, set[int]], set[int]]:
         """Each process's descriptors, and the ids of files that epoll sets or mappings refer to."""

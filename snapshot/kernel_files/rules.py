@@ -21,6 +21,7 @@ _PLAIN = re.compile(
 """Both: reading them does not depend on who has opened them. Other files keep their opener's rights."""
 _OF_CLASS = re.compile(r"/sys/devices/.*?/(net|infiniband|block|nvme|hwmon|drm)/([^/]+)(/.*|)")
 """Devices that programs know by their name in /sys/class. The path above differs between nodes."""
+_NOT_DUMPABLE = "its process has stopped being dumpable, so the job could not open it again"
 
 
 class Act(Enum):
@@ -88,13 +89,18 @@ def decide(held: Held, node: Node, *, trust: bool = False) -> Decision:
                 return Decision(held, Act.CONSENT, text=why)
             if not trust:
                 return Decision(held, Act.REFUSE, text=f"it is {path} here, and {why}")
+    plain = held.folder or PLAIN_OF_TASK.fullmatch(name) if task else held.folder or _PLAIN.fullmatch(path)
+    denied = held.denied and (held.writes or not PLAIN_OF_TASK.fullmatch(name))
     if held.kind is Kind.THREAD:
+        if denied:
+            return Decision(held, Act.REFUSE, text=_NOT_DUMPABLE)
         if held.pinned:
             return Decision(held, Act.REFUSE, text="a thread's file can only come back as a plain descriptor")
         return Decision(held, Act.REOPEN, path)
-    plain = held.folder or PLAIN_OF_TASK.fullmatch(name) if task else held.folder or _PLAIN.fullmatch(path)
     if node.privileged or trust or held.watch or (plain and not held.writes):
         return Decision(held, Act.OPEN, path)
+    if denied:
+        return Decision(held, Act.CONSENT, text=_NOT_DUMPABLE)
     if held.pinned:
         return Decision(
             held, Act.CONSENT, text="it is mapped or polled, and would be opened with root's rights"

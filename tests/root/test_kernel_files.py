@@ -152,6 +152,33 @@ def test_files_that_the_node_lacks_are_refused_by_name(engine: Engine, group: Gr
     assert refused.code == ExitCode.REFUSED and f"{quota(foreign)}: No such" in refused.err, refused.err
 
 
+UNDUMPABLE = """
+import ctypes, threading, time
+def hold():
+    held = open('/proc/thread-self/stat'), open('/proc/self/maps'), open({!r})
+    ctypes.CDLL(None).prctl(4, 0, 0, 0, 0); print(1, flush=True); time.sleep(999)
+threading.Thread(target=hold).start()
+"""
+
+
+@pytest.mark.parametrize(
+    "path", ["/proc/thread-self/io", pytest.param("/proc/self/io", marks=pytest.mark.slow)]
+)
+def test_a_file_that_its_process_could_not_open_again_is_named_by_the_take(engine: Engine, path: str) -> None:
+    engine.job(
+        "job", ["/usr/bin/python3", "-S", "-c", UNDUMPABLE.format(path)], "--user", "nobody", cwd=Path("/")
+    )
+    eventually("it is ready", lambda: engine.log("job"))
+    done = engine.run("take", "job", "--stop")
+    assert "/io: its process has stopped being dumpable" in done.err, done.err
+    assert "/stat" not in done.err and "/maps" not in done.err
+    if "thread" in path:
+        assert engine.running() == ["job"]
+    else:
+        assert engine.run("restore", "latest:job", "--plan").code == ExitCode.REFUSED
+        engine.restore("latest:job", "--trust")
+
+
 @pytest.mark.slow
 def test_a_job_that_works_in_a_threads_folder_is_not_ended(engine: Engine) -> None:
     thread = "lambda: (os.chdir('/proc/thread-self'), print(1, flush=True), time.sleep(999))"
