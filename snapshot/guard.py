@@ -320,9 +320,11 @@ def stop_guarded(tree: Tree, guard: Guard | None, limits: Limits, times: PauseTi
             return stopped
 
 
-def stop_for_dump(tree: Tree, guard: Guard | None, limits: Limits, times: PauseTimes) -> Tree:
+def stop_for_dump(tree: Tree, guard: Guard, limits: Limits, times: PauseTimes, *, alone: bool) -> Tree:
     """:func:`stop_guarded`, when no data waits in a unix connection that the tree has not accepted."""
-    return backlog.stop(tree, lambda running: stop_guarded(running, guard, limits, times), limits)
+    return backlog.stop(
+        tree, lambda running: stop_guarded(running, guard, limits, times), guard.orphan, limits, alone=alone
+    )
 
 
 def recover(folder: Path) -> None:

@@ -95,7 +95,7 @@ class NodeTake:
         self._limits = limits
         self._guard_log = guard_log
         self._log_level = log_level
-        self._fault = fault
+        self._fault, self._alone = fault, alone
         ours = trees.root_folder(tree.root.pid)
         self.container = box = container_of(tree.root.pid)
         """The container that the tree runs in, if we are outside."""
@@ -211,7 +211,7 @@ class NodeTake:
 
     def stop(self) -> None:
         """Stop every task. If the tree does not stop in time, resume it and retry."""
-        self.tree = stop_for_dump(self.tree, self._guard, self._limits, self.times)
+        self.tree = stop_for_dump(self.tree, self.claim()[1], self._limits, self.times, alone=self._alone)
         self._stopped = True
 
     def skeleton(self) -> None:

@@ -25,6 +25,7 @@ TRANSIENT = frozenset(
         "mapping-changed",
         "mapping-missed",
         "namespace-changed",
+        "not-accepted",
         "pid-taken",
         "shared-file-missed",
         "stop-timeout",

@@ -20,8 +20,8 @@ are the same on both sides of our redirects."""
 
 
 class ConnectionInTransitError(CwError):
-    """A connection between processes of the job holds data or a handshake that can't be saved. The job keeps
-    running.
+    """A connection that is, or may be, between processes of the job holds data or a handshake that can't be
+    saved. The job keeps running.
 
     Fix: the kernel gives no access to a connection before it is accepted or after it is closed. Choose a time
     at which the job's server accepts, and its receiver reads; `ss -tn` shows these connections.

@@ -6,8 +6,9 @@ has to accept it. Outside clients that are still connected don't matter: a resto
 
 from __future__ import annotations
 
+import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -15,13 +16,17 @@ from datetime import timedelta
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.kernel.tree import Member, Tree
 from cw_snapshot.snapshot.network.spaces import network_of
 from cw_snapshot.snapshot.phases import Limits
 from cw_snapshot.snapshot.unix import diag
 
-_PATIENCE = timedelta(seconds=10)
+_PATIENCE = timedelta(seconds=2.5)
 """For a take that has no limit on its pause."""
+_PATIENCE_ON_NODES = timedelta(seconds=1)
+"""The other trees are paused meanwhile."""
+_WAITS = (call_number("wait4"), call_number("waitid"))
 _TURN = timedelta(milliseconds=20)
 """How long the servers run alone, and then the whole job."""
 _POLL = timedelta(microseconds=200)
@@ -31,8 +36,8 @@ class NotAcceptedError(CwError):
     """The job does not accept a unix connection in which data may wait. No snapshot can hold that data; the
     job keeps running.
 
-    Fix: if the job accepts only now and then, raise `take --max-pause` (setting `max_pause`): a take waits
-    for half of it.
+    Fix: `ss -xl` shows the listener's queue; take the job when it accepts. On one machine and without
+    `--stop`, a larger `--max-pause` (setting `max_pause`) gives it more time.
     """
 
     exit_code = ExitCode.ABORTED
@@ -47,13 +52,23 @@ class _Blocked:
     holders: Sequence[Member]
 
 
-def stop(tree: Tree, stop_all: Callable[[Tree], Tree], limits: Limits) -> Tree:
+def stop(
+    tree: Tree,
+    stop_all: Callable[[Tree], Tree],
+    on_orphan: Callable[[int], None],
+    limits: Limits,
+    *,
+    alone: bool,
+) -> Tree:
     """Stop a tree. After an error it runs.
 
     :param stop_all: stops a running tree, and begins the pause.
-    :raises NotAcceptedError: the job has had half of the allowed pause to accept.
+    :param on_orphan: as for :func:`trees.stop`.
+    :param alone: the tree is the whole job.
+    :raises NotAcceptedError: four attempts that end so give the job half of the allowed pause to accept.
     """
-    deadline = time.monotonic() + (limits.pause / 2 if limits.pause else _PATIENCE).total_seconds()
+    patience = limits.pause / 8 if limits.pause else _PATIENCE
+    deadline = time.monotonic() + (patience if alone else min(patience, _PATIENCE_ON_NODES)).total_seconds()
     turn = 0
     while True:
         tree = stop_all(tree)
@@ -62,10 +77,11 @@ def stop(tree: Tree, stop_all: Callable[[Tree], Tree], limits: Limits) -> Tree:
                 # Without the job's other processes, the queue of even a saturated server runs empty. Its
                 # clients may have inherited the listener, so each of the holders gets its turn.
                 servers = {b.holders[turn % len(b.holders)] for b in blocked}
-                trees.go([m for m in tree.members if m in servers], tree.stopped_before)
+                trees.go(_with_watched_children(tree, servers), tree.stopped_before)
                 _wait_for_accept(tree, blocked)
                 with suppress(trees.StopTimeoutError):  # as in vfork(2) of a child that is stopped
-                    tree = replace(trees.stop(tree, limits.stop), stopped_before=tree.stopped_before)
+                    again = trees.stop(tree, limits.stop, on_orphan=on_orphan)
+                    tree = replace(again, stopped_before=tree.stopped_before)
                     blocked = _blocked(tree)
             if not blocked:
                 return tree
@@ -78,6 +94,18 @@ def stop(tree: Tree, stop_all: Callable[[Tree], Tree], limits: Limits) -> Tree:
             raise NotAcceptedError(evidence=names)
         time.sleep(_TURN.total_seconds())
         turn += 1
+
+
+def _with_watched_children(tree: Tree, servers: Collection[Member]) -> list[Member]:
+    """Parents first. One that would notice that its children are stopped must not run without them."""
+    found, watched = [], set[int]()
+    for member in tree.living:
+        if member in servers or member.pid in watched:
+            found.append(member)
+            handles = int(procfs.status(member.pid)["SigCgt"], 16) >> (signal.SIGCHLD - 1) & 1
+            if handles or any(call[0] in _WAITS for _, call in procfs.blocked_calls(member.pid)):
+                watched.update(procfs.children(member.pid))
+    return found
 
 
 def _listeners(tree: Tree) -> dict[int, diag.UnixSocket]:

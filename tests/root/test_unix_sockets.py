@@ -240,8 +240,13 @@ def test_a_saturated_server_loses_no_request(engine: Engine, lasting: Path, take
 
 
 def test_data_that_the_job_never_accepts_is_named(engine: Engine, lasting: Path) -> None:
-    start(engine, lasting, "door = listen('door'); near = connect('door'); near.send(b'waits')")
+    """Its parent must not see a child stopped meanwhile."""
+    code = """import time
+if not (child := os.fork()): time.sleep(999)
+seen = []; threading.Thread(target=lambda: seen.append(os.waitpid(child, os.WUNTRACED))).start()
+door = listen('door'); near = connect('door'); near.send(b'waits')"""
+    start(engine, lasting, code)
     done = engine.run("take", "job", "--max-pause", "2s")
     assert done.code == 4 and f"door of pid {engine.root('job')}" in done.err, done.err
-    assert ask(lasting, "door.accept()[0].recv(9)") == b"waits"
+    assert ask(lasting, "seen, door.accept()[0].recv(9)") == ([], b"waits")
     engine.assert_clean()
