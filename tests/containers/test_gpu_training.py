@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.kernel import tree
+from cw_snapshot.snapshot.kernel import procfs, tree
 from tests import fake_gpu
 from tests.build import JOBS as JOBS_FOLDER
 from tests.containers.hooks import like_nvidia
@@ -114,13 +114,13 @@ def rank_in(box: Box) -> int:
         try:
             if Path(f"/proc/{pid}/cgroup").read_text() == group and gpus_of(pid):
                 return pid
-        except OSError:
+        except (OSError, procfs.ProcessGoneError):
             continue
     raise AssertionError(box.logs())
 
 
 def gpus_of(pid: int) -> set[str]:
-    files = (os.readlink(link) for link in Path(f"/proc/{pid}/fd").iterdir())
+    files = (one.target for one in procfs.descriptors(pid))  # a rank closes one for each batch
     return {name for name in files if name.startswith("/dev/nvidia") and name[-1].isdigit()}
 
 

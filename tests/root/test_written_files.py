@@ -41,7 +41,7 @@ for n, batch in enumerate(torch.utils.data.DataLoader(Rows(), num_workers=2)):
 
 @pytest.fixture
 def segments() -> Iterator[Path]:
-    """The first part of the names of shared memory."""
+    """The first part of the names of shared memory. Ask for it first, so that it outlasts the job."""
     with tempfile.TemporaryDirectory(prefix="cw-test-", dir="/dev/shm") as made:
         yield Path(made, "batch")
 
@@ -71,7 +71,7 @@ def test_a_file_that_is_updated_inside_is_carried_or_refused(engine: Engine, las
     goes_on(engine, carried["snapshot"])
 
 
-def test_files_that_come_and_go_all_the_time(engine: Engine, lasting: Path, segments: Path) -> None:
+def test_files_that_come_and_go_all_the_time(segments: Path, engine: Engine, lasting: Path) -> None:
     engine.job("job", [*FRESH_FILES, segments], cwd=lasting)
     eventually("it has begun", lambda: engine.log("job"))
     for report in engine.take("job"), engine.take("job"):
