@@ -68,7 +68,7 @@ def _transient(error: BaseException | None) -> CwError | None:
     while isinstance(error, CwError):
         if error.code in TRANSIENT:
             return error
-        error = error.__cause__
+        error = None if error.__cause__ is error else error.__cause__  # a move's refusal is its own cause
     return None
 
 

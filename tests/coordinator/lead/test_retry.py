@@ -52,6 +52,12 @@ def test_a_race_is_repeated_and_reported(monkeypatch):
     assert attempts(monkeypatch, 1, aborted(TreeChangedError())) == (2, ["tree-changed"])
 
 
+def test_an_error_that_is_its_own_cause_is_not_repeated(monkeypatch):
+    error = GuardActedError()
+    error.__cause__ = error
+    assert attempts(monkeypatch, 1, error) == (1, [])
+
+
 def test_attempts_are_bounded(monkeypatch):
     error = TreeChangedError()
     assert attempts(monkeypatch, 99, error)[0] == retry.ATTEMPTS
