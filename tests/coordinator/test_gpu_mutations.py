@@ -163,7 +163,13 @@ def restored(stage: Stage, nodes: GpuNodes, *before: str) -> Restore:
     hold.end()
     gpus = [{"uuid": gpu, "name": "Fake 1", "total": 1024 << 20} for gpu in before]
     gpu = {"processes": processes, "gpus": gpus, "bytes": {before[0]: 1 << 20}}
-    metadata: dict[str, Any] = {"files": [], "places": [], "stopped_before": [], "gpu": gpu}
+    metadata: dict[str, Any] = {
+        "files": [],
+        "places": [],
+        "processes": [{}],
+        "stopped_before": [],
+        "gpu": gpu,
+    }
     restore = Restore(metadata, criu=find_criu())
     try:
         restore.plan(FilePolicy.REFUSE)

@@ -193,7 +193,7 @@ def test_a_drill_leaves_no_trace(engine: Engine) -> None:
     """The job goes on meanwhile; what its double writes is seen by nobody."""
     code = (
         "import itertools, time\n"
-        "state = open('state', 'w+'); state.truncate(2 << 20)  # too large to carry\n"
+        "state = open('state', 'w+'); state.truncate(40 << 20)  # too large to carry\n"
         "for n in itertools.count():\n"
         "    state.seek(0); state.write(str(n)); state.flush()\n"
         "    open(f'new-{n}', 'w').close()\n"
