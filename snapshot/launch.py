@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import grp
 import os
 import pwd
@@ -10,7 +11,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -196,17 +197,25 @@ def start_restorer(
     """
     root = images.tasks(folder)[0].ns_pid
     options = [*_outputs("The job", status, log), f"--root={root}", f"--last-pid={last_pid}", *_until(until)]
-    images_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    told = {**_CRIU_ENVIRONMENT, **environment}
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    told, fds = {**_CRIU_ENVIRONMENT, **environment}, [theirs.fileno(), images_fd]
+    opened, fds = ExitStack(), []
+
+    def passed(fd: int) -> int:
+        """A copy for criu, above the numbers that cw-init overwrites."""
+        fds.append(copy := fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, OFFERED_STDIO + 3))
+        opened.callback(os.close, copy)
+        return copy
+
     try:
+        opened.callback(os.close, folder_fd := os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        images_fd = passed(folder_fd)
         preload: Path | str | None = None
         if ARM:  # criu_cow_c/sve.h
             preload = adoption_library()
         if steps is not None:
             preload = adoption_library()
-            told |= {"CW_ADOPT": str(steps), "CW_ADOPT_KDAT": str(folder.parent)}
-            fds.append(steps)
+            told |= {"CW_ADOPT": str(passed(steps)), "CW_ADOPT_KDAT": str(folder.parent)}
         if container:
             preload = f"{inside_library()}:{preload or ''}"
             told["CRIU_LIBS_DIR"] = str(inside_library().parent)
@@ -214,7 +223,9 @@ def start_restorer(
                 options.append(f"--{option}={','.join(map(str, given))}")
                 fds += given
         told["CW_IMAGES"] = str(images_fd)
-        command = criu.command("swrk", str(theirs.fileno()), preload=f"{orphans_library()}:{preload or ''}")
+        command = criu.command(
+            "swrk", str(passed(theirs.fileno())), preload=f"{orphans_library()}:{preload or ''}"
+        )
         session = CriuSession(
             ours, what="restore the job", log=folder / "restore.log", death=RestoringCriuDiedError
         )
@@ -224,7 +235,7 @@ def start_restorer(
         raise
     finally:
         theirs.close()
-        os.close(images_fd)
+        opened.close()
 
 
 def restored_tree(launched: Launched, folder: Path) -> tree.Tree:

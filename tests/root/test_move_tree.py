@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.state import read_json, write_json
+from cw_snapshot.snapshot import launch
 from cw_snapshot.snapshot.guard import TreeBusyError
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.move.arrival import check
@@ -213,3 +214,26 @@ def test_a_bystander_notices_nothing(job: Job) -> None:
         assert observe(job) == before
     tree.stop(tree.find(job.root), LIMITS.open)
     assert not parked.intact(), "it has run in between"
+
+
+def test_criu_gets_its_descriptors_whatever_their_numbers(
+    criu_variant: Variant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """cw-init puts the job's stdio at fixed numbers, which ours reach when we have enough files open."""
+    start = launch.start_restorer
+
+    def crowded(*arguments, **options):
+        with ExitStack() as filled:
+            while (fd := os.open(os.devnull, os.O_RDONLY)) < launch.OFFERED_STDIO:
+                filled.callback(os.close, fd)
+            os.close(fd)
+            return start(*arguments, **options)
+
+    monkeypatch.setattr(launch, "start_restorer", crowded)
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as cleanup:
+        move = Move(Job(Path(folder), ["sleep", "999"], criu_of(criu_variant), cleanup))
+        move.ahead()
+        move.skeleton()
+        old, new = move.park()
+        move.settle(new, old)
+        assert procfs.read_stat(move.job.root).comm == "sleep"
