@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 from contextlib import suppress
@@ -14,16 +13,9 @@ import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import Engine, alive, eventually
+from tests.taken_connection import CONNECT, taken_by_stranger
 
 pytestmark = pytest.mark.root
-
-LISTENER = """
-import socket, time
-server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-server.bind(('127.0.0.1', 0))
-print(server.getsockname()[1], flush=True)
-while True: time.sleep(1)
-"""
 
 
 def taken(engine: Engine) -> str:
@@ -114,16 +106,15 @@ def test_a_full_store_costs_the_snapshot_and_not_the_job(engine: Engine) -> None
 
 
 def test_restore_that_fails_leaves_nothing(engine: Engine) -> None:
-    """A UDP port of the job is taken by a stranger: criu can't bind, the half-made tree goes."""
-    engine.job("server", [sys.executable, "-u", "-c", LISTENER])
-    (port,) = eventually("it listens", lambda: engine.log("server"))
+    """A connection of the job is taken by a stranger: criu can't make it, the half-made tree goes."""
+    engine.job("server", [sys.executable, "-u", "-c", f"{CONNECT}import time; time.sleep(999)"])
+    (ports,) = eventually("it is connected", lambda: engine.log("server"))
     engine.take("server")
     engine.stop("server")
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
-        stranger.bind(("127.0.0.1", int(port)))
+    with taken_by_stranger(ports):
         done = engine.run("restore", "latest:server", "--json")
         assert done.code == 4, done.err
-        assert any("bind" in line.lower() for line in done.json["evidence"])
+        assert any("inet socket" in line for line in done.json["evidence"])
         assert engine.ok("ps", "--json").json["jobs"] == []
     engine.assert_clean()
     restored = engine.restore("latest:server")

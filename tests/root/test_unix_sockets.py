@@ -43,7 +43,7 @@ def start(engine: Engine, folder: Path, code: str) -> None:
 
 
 @pytest.mark.every_criu
-def test_connections_to_outside_come_back_closed(engine: Engine, lasting: Path) -> None:
+def test_connections_to_outside_come_back_closed(lasting: Path, engine: Engine) -> None:
     with ExitStack() as ours:
         streams = ours.enter_context(listen(lasting / "streams"))
         packets = ours.enter_context(listen(lasting / "packets", socket.SOCK_SEQPACKET))
@@ -84,7 +84,7 @@ c.send(b"never accepted"); door = listen(os.path.abspath("door"))"""
 
 
 @pytest.mark.every_criu
-def test_connections_inside_the_job_stay(engine: Engine, lasting: Path) -> None:
+def test_connections_inside_the_job_stay(lasting: Path, engine: Engine) -> None:
     code = """early = socket.socket(socket.AF_UNIX); sender = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 door = listen("door"); near = connect("door"); far = door.accept()[0]; early.connect("door")
 near.send(b"one"); near.shutdown(socket.SHUT_WR)
@@ -106,7 +106,7 @@ socket.send_fds(left, [b"x"], [sent.fileno()]); sent.close()"""
     assert ask(lasting, "os.write(socket.recv_fds(right, 1, 1)[1][0], b'y'), kept.recv(1)") == (1, b"y")
 
 
-def test_what_no_job_could_open_again_is_refused(engine: Engine, lasting: Path) -> None:
+def test_what_no_job_could_open_again_is_refused(lasting: Path, engine: Engine) -> None:
     with listen(lasting / "daemon") as server:
         start(engine, lasting, "a, b, c = (connect('daemon') for _ in range(3)); os.dup2(c.fileno(), 0)")
         ends = [server.accept()[0] for _ in range(3)] + [*socket.socketpair()]
@@ -127,7 +127,7 @@ def test_what_no_job_could_open_again_is_refused(engine: Engine, lasting: Path) 
     assert all(why in told for why in ("stdin", "socket pair", "descriptors wait", "network namespace"))
 
 
-def test_datagrams_reach_a_collector_that_the_owner_may_reach(engine: Engine, lasting: Path) -> None:
+def test_datagrams_reach_a_collector_that_the_owner_may_reach(lasting: Path, engine: Engine) -> None:
     users, abstract = Users(engine), f"\0{secrets.token_hex(8)}"
     (lasting / "closed").mkdir(mode=0o755)
     names = [lasting / "there", abstract, lasting / "gone", lasting / "private", lasting / "closed/log"]
@@ -152,7 +152,7 @@ def test_datagrams_reach_a_collector_that_the_owner_may_reach(engine: Engine, la
     assert [f"{name} can't be reached" in done.out + done.err for name in names] == [False] * 2 + [True] * 3
 
 
-def test_a_root_without_capabilities_gets_none_of_ours(engine: Engine, lasting: Path) -> None:
+def test_a_root_without_capabilities_gets_none_of_ours(lasting: Path, engine: Engine) -> None:
     with collector(lasting / "log", 0o600):
         engine.job("job", ["setpriv", "--bounding-set=-dac_override", *command(lasting)])
         assert ask(lasting, HELPERS + "log = connect('log', socket.SOCK_DGRAM)\nlog.send(b'line')") == 4
@@ -161,7 +161,7 @@ def test_a_root_without_capabilities_gets_none_of_ours(engine: Engine, lasting: 
         assert "log can't be reached (Permission denied)" in str(engine.restore("latest:job"))
 
 
-def test_an_export(engine: Engine, lasting: Path) -> None:
+def test_an_export(lasting: Path, engine: Engine) -> None:
     with listen(lasting / "daemon"), collector(lasting / "log"):
         start(engine, lasting, "a, b = connect('daemon'), connect('log', socket.SOCK_DGRAM)")
         stop_and_keep(engine)
@@ -212,7 +212,7 @@ threading.Thread(target=serve).start()"""
 
 
 @pytest.mark.parametrize("takes", [2, pytest.param(30, marks=pytest.mark.slow)])
-def test_a_saturated_server_loses_no_request(engine: Engine, lasting: Path, takes: int) -> None:
+def test_a_saturated_server_loses_no_request(lasting: Path, engine: Engine, takes: int) -> None:
     start(engine, lasting, SATURATED)
     ended = threading.Event()
 
@@ -239,7 +239,7 @@ def test_a_saturated_server_loses_no_request(engine: Engine, lasting: Path, take
     assert ask(lasting, goes_on) == []
 
 
-def test_data_that_the_job_never_accepts_is_named(engine: Engine, lasting: Path) -> None:
+def test_data_that_the_job_never_accepts_is_named(lasting: Path, engine: Engine) -> None:
     """Its parent must not see a child stopped meanwhile."""
     code = """import time
 if not (child := os.fork()): time.sleep(999)

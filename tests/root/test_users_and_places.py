@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 import subprocess
 import sys
 from datetime import timedelta
@@ -17,6 +16,7 @@ from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.take import NodeTake
 from tests.engine import COUNTER, Engine, consecutive, eventually
+from tests.taken_connection import CONNECT, taken_by_stranger
 
 pytestmark = pytest.mark.root
 
@@ -75,13 +75,11 @@ def test_unlinked_files_pipes_and_shared_memory(engine: Engine) -> None:
 
 
 UNLINKED = """
-import os, socket, sys, time
+import os, sys, time
 os.mkdir(sys.argv[1]); os.chdir(sys.argv[1])
 opened = os.open('.', os.O_RDONLY)
 deleted = open(sys.argv[2], 'w+b', buffering=0); deleted.write(b'deleted'); os.unlink(sys.argv[2])
 os.rmdir(sys.argv[1])
-udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); udp.bind(('127.0.0.1', 0))
-print(udp.getsockname()[1], flush=True)
 n = 0
 while True:
     deleted.seek(0); assert deleted.read() == b'deleted'
@@ -92,8 +90,8 @@ while True:
 def test_deleted_files_and_folders_and_a_restore_that_failed(engine: Engine) -> None:
     """A ghost that an earlier restore has left is in criu's way; a failed one leaves none."""
     folder, path = engine.folder / "folder", engine.folder / "deleted"
-    engine.job("unlinked", [PYTHON, "-u", "-c", UNLINKED, folder, path])
-    port = int(engine.wait_lines("unlinked", 5)[0])
+    engine.job("unlinked", [PYTHON, "-u", "-c", CONNECT + UNLINKED, folder, path])
+    ports = engine.wait_lines("unlinked", 5)[0]
     engine.take("unlinked")
     engine.stop("unlinked")
     stale = [path.with_name(f"deleted.cr.{number}.ghost") for number in (1, 2, 3)]
@@ -108,8 +106,7 @@ def test_deleted_files_and_folders_and_a_restore_that_failed(engine: Engine) -> 
     engine.take("unlinked")
     engine.stop("unlinked")
     ghosts = set(engine.folder.glob("*.ghost"))
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
-        stranger.bind(("127.0.0.1", port))
+    with taken_by_stranger(ports):
         assert engine.run("restore", "latest:unlinked").code == 4
     assert set(engine.folder.glob("*.ghost")) <= ghosts
     engine.restore("latest:unlinked")
