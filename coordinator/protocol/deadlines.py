@@ -54,7 +54,7 @@ SILENCE = 2 * _SECOND
 HURRIED_ABORT = 0.3 * _SECOND
 """For a take or move that waits for a dead node to abort. Then its command is killed."""
 _CONNECTION = _SECOND / 1000
-"""criu needs a quarter of that to dump a connection, and less to rebuild it."""
+"""criu needs a third of that to dump a connection, and less to rebuild it."""
 FIRST_STEP = 60 * _SECOND
 """How long `recover` watches the job's output for a step."""
 
