@@ -16,7 +16,7 @@ held = []
 for batch in itertools.count():
     name, text = f"{sys.argv[1]}-{batch}", b"%8d" % batch
     # Mapped without a descriptor, which Python's mmap would keep.
-    fd = os.open(name, os.O_RDWR | os.O_CREAT)
+    fd = os.open(name, os.O_RDWR | os.O_CREAT | os.O_TRUNC)  # the run that was killed left its last ones
     os.ftruncate(fd, 4096)
     at = ctypes.c_void_p(libc.mmap(None, 4096, 3, 1, fd, 0))
     os.close(fd)
