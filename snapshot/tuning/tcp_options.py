@@ -15,6 +15,9 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network.spaces import network_of
 from cw_snapshot.snapshot.tuning.records import TcpOptions
 
+_TCP_NOTSENT_LOWAT = 25
+"""linux/tcp.h. The bundle's Python lacks it."""
+
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _NAME_BYTES = 16
 """TCP_CA_NAME_MAX."""
@@ -54,7 +57,7 @@ def read(pid: int) -> dict[TcpOptions, int]:
             if name := _congestion(copy):
                 timeout, unsent = (
                     int.from_bytes(_get(copy, option), "little") or None
-                    for option in (socket.TCP_USER_TIMEOUT, socket.TCP_NOTSENT_LOWAT)
+                    for option in (socket.TCP_USER_TIMEOUT, _TCP_NOTSENT_LOWAT)
                 )
                 if (one := TcpOptions(fd, timeout, unsent, None if name == usual else name)) != TcpOptions(
                     fd
@@ -84,7 +87,7 @@ def put(pid: int, options: TcpOptions) -> None:
     with _borrowed(pid, options.fd) as copy:
         numbers = {
             socket.TCP_USER_TIMEOUT: options.user_timeout,
-            socket.TCP_NOTSENT_LOWAT: options.notsent_lowat,
+            _TCP_NOTSENT_LOWAT: options.notsent_lowat,
         }
         for name, number in numbers.items():
             if number is not None:
