@@ -137,3 +137,17 @@ class UsageError(CwError):
     """{what}"""
 
     exit_code = ExitCode.USAGE
+
+
+class LimitError(CwError):
+    """Past the limit on {name}: {found}, where {allowed} is the most.
+
+    Fix: {fix}
+
+    docs/limits.md lists every limit under this `name`.
+    """
+
+    exit_code = ExitCode.REFUSED
+
+    def __init__(self, name: str, allowed: str, found: str, fix: str) -> None:
+        super().__init__(name=name, allowed=allowed, found=found, fix=fix)
