@@ -11,6 +11,8 @@ from types import FrameType
 from cw_snapshot.errors import CwError, ExitCode
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_received: list[str] = []
+"""The signal that was raised as an error, until cleanup starts."""
 
 
 class InterruptedBySignalError(CwError):
@@ -35,6 +37,17 @@ def ignore_signals() -> None:
     if threading.current_thread() is threading.main_thread():
         for number in _SIGNALS:
             signal.signal(number, signal.SIG_IGN)
+        _received.clear()
+
+
+def raise_if_interrupted() -> None:
+    """Raise a signal's error again if cleanup has not started.
+
+    It is raised wherever the main thread happens to be, and is lost if that is a finalizer or code that
+    tolerates errors.
+    """
+    if _received and threading.current_thread() is threading.main_thread():
+        raise InterruptedBySignalError(name=_received.pop())
 
 
 @contextmanager
@@ -49,13 +62,16 @@ def interruptible() -> Iterator[None]:
 
     def first(number: int, _: FrameType | None) -> None:
         ignore_signals()
-        raise InterruptedBySignalError(name=signal.Signals(number).name)
+        _received.append(signal.Signals(number).name)
+        raise InterruptedBySignalError(name=_received[0])
 
+    _received.clear()
     for number in _SIGNALS:
         if number != signal.SIGHUP or before[number] is not signal.SIG_IGN:
             signal.signal(number, first)
     try:
         yield
     finally:
+        _received.clear()
         for number, handler in before.items():
             signal.signal(number, handler)

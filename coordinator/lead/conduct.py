@@ -13,7 +13,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.protocol.barrier import ENDINGS, Barrier, Outcome, Phase
 from cw_snapshot.coordinator.protocol.links import Answer, Arrived, Asked, BytesDone, Ended, Facts, Links
-from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals
+from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals, raise_if_interrupted
 from cw_snapshot.errors import CwError
 
 OnProgress = Callable[[str, int, int], None]
@@ -123,6 +123,7 @@ class Conductor:
                 self._links.tell(phase)
                 break
             before(phase)
+            raise_if_interrupted()
             if phase is Phase.STOP:
                 gc.disable()  # with thousands of nodes a collection walks all their messages, in the pause
             self._links.tell(phase)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import json
 import queue
+import signal
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
@@ -17,7 +18,7 @@ from cw_snapshot.coordinator.protocol.links import Arrived, Ended
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.orders import answer_of
 from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
-from cw_snapshot.coordinator.signals import InterruptedBySignalError
+from cw_snapshot.coordinator.signals import InterruptedBySignalError, interruptible
 from cw_snapshot.errors import InternalError
 
 EPOCH = 7
@@ -137,3 +138,19 @@ def test_what_ends_the_coordinator_lets_every_node_go(error: Exception) -> None:
         conductor.run(before)
     assert links.told == [Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.ABORT]
     assert barrier.outcome is Outcome.ABORTED
+
+
+def test_a_signal_whose_error_was_swallowed_still_aborts() -> None:
+    """Python drops an exception that is raised in a finalizer, and later signals are ignored."""
+
+    def before(phase: Phase) -> None:
+        if phase is Phase.STOP:
+            with suppress(InterruptedBySignalError):
+                signal.raise_signal(signal.SIGTERM)
+
+    conductor, barrier = lead(links := Links())
+    with interruptible():
+        assert "SIGTERM" in str(conductor.run(before).raised)
+    assert Phase.STOP not in links.told
+    assert barrier.outcome is not Outcome.DONE
+    assert lead(Links())[0].run().raised is None
