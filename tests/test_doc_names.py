@@ -84,6 +84,6 @@ def test_stale_names_are_noticed(tmp_path: Path, text: str, expected: list[str])
 
 
 def test_pages_name_only_what_exists() -> None:
-    pages = [PROJECT / f"{name}.md" for name in ("README", "CHANGELOG", "CONTRIBUTING")]
+    pages = [PROJECT / f"{name}.md" for name in ("README", "CHANGELOG", "CONTRIBUTING", "SECURITY")]
     pages += (PROJECT / "docs").rglob("*.md")
     assert [f"{page.relative_to(PROJECT)}: {name}" for page in pages for name in missing(page)] == []
