@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 from collections.abc import Iterator, Mapping
@@ -12,6 +11,7 @@ from enum import Flag, auto
 from pathlib import Path
 from threading import Thread
 
+from cw_snapshot.coordinator.input_files import read_cluster_file
 from cw_snapshot.coordinator.records.operation_records import by_age, is_part, read_record
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.storage.given_path import given_path
@@ -62,7 +62,7 @@ def _names(kind: Kind, settings: Settings) -> Iterator[str]:
     if Kind.SNAPSHOT in kind:
         yield from _snapshots(settings)
     if Kind.NODE in kind and settings.cluster:
-        yield from json.loads(settings.cluster.read_bytes())["nodes"]
+        yield from read_cluster_file(settings.cluster)["nodes"]
 
 
 def _operations(settings: Settings) -> list[Path]:

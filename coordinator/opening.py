@@ -10,6 +10,7 @@ import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from cw_snapshot.coordinator.input_files import KEY
 from cw_snapshot.coordinator.ownership import check_file
 from cw_snapshot.coordinator.settings import CONFIG_FILE, Settings
 from cw_snapshot.errors import CwError, ExitCode, UsageError
@@ -18,8 +19,6 @@ from cw_snapshot.storage.repository import Repository
 
 VARIABLE = "CW_SNAPSHOT_PASSPHRASE"
 """Holds a passphrase itself."""
-_LARGEST = 1 << 20
-"""Maximum size of a key file, in bytes."""
 
 
 class BadKeyFileError(CwError):
@@ -44,13 +43,12 @@ def read_key_file(path: Path) -> KeyFile:
 def _read(path: Path, kind: str, *, least: int) -> bytes:
     try:
         check_file(path)
-        with path.open("rb") as file:
-            data = file.read(_LARGEST + 1)
+        data = KEY.read(path)
     except OSError as error:
         raise BadKeyFileError(kind=kind, path=path, why=error.strerror) from error
-    if not least <= len(data) <= _LARGEST or not data.strip(b"\r\n"):
-        why = f"it has {len(data)} bytes" if len(data) <= _LARGEST else "it is too large"
-        raise BadKeyFileError(kind=kind, path=path, why=f"{why}; {least} to {_LARGEST} are allowed")
+    if len(data) < least or not data.strip(b"\r\n"):
+        why = f"it has {len(data)} bytes; {least} to {KEY.largest} are allowed"
+        raise BadKeyFileError(kind=kind, path=path, why=why)
     return data.rstrip(b"\r\n")
 
 

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from cw_snapshot.coordinator.input_files import SETTINGS, first_mistakes
 from cw_snapshot.coordinator.ownership import check_file
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL
@@ -343,7 +344,7 @@ def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
     """The settings of a file, each with its value and location."""
     try:
         check_file(path)
-        text = path.read_text(encoding="utf-8")
+        text = SETTINGS.read(path).decode()
     except FileNotFoundError as error:
         if required:
             raise SettingsError(evidence=[f"{path}: does not exist"]) from error
@@ -389,5 +390,5 @@ def _parsed(values: Mapping[str, tuple[Any, str]]) -> dict[str, Any]:
         except (TypeError, ValueError) as error:
             mistakes.append(f"{source}: {name}: {error}")
     if mistakes:
-        raise SettingsError(evidence=mistakes)
+        raise SettingsError(evidence=first_mistakes(mistakes))
     return found

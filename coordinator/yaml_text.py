@@ -8,18 +8,58 @@ these are strings, as if quoted, and callers parse numbers and booleans themselv
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import Any
 
 import yaml
 
+from cw_snapshot.coordinator.input_files import DEEPEST, MOST_LISTED, TOO_DEEP
+
 Place = Sequence[int | str]
 """Keys and indexes that lead to a value."""
 
+MOST_VALUES = 100_000
+_TOO_MANY = f"has more than {MOST_VALUES:,} values with its aliases, the limit on values in a YAML file"
+_CHARACTERS_OF_A_VALUE = 64
+"""A longer text counts as several values."""
 _KEPT = ("tag:yaml.org,2002:null", "tag:yaml.org,2002:merge")
 
 
 class _Loader(yaml.SafeLoader):
-    """Resolves plain scalars only to None and merge keys."""
+    """Resolves plain scalars only to None and merge keys, and stops at the limits.
+
+    An alias counts as what it stands for: ten lines of them can stand for a billion values.
+    """
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self._values = self._depth = self._reached = 0
+        self._sizes: dict[int, tuple[int, int]] = {}
+        """The values and levels of each complete node, by its id."""
+
+    def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
+        event: yaml.Event = self.peek_event()  # type: ignore[no-untyped-call]
+        if isinstance(event, yaml.AliasEvent):
+            node = super().compose_node(parent, index)
+            endless = (1, DEEPEST + 1)  # an alias of its own parent
+            self._count(event, *self._sizes.get(id(node), endless))
+            return node
+        values, reached, self._reached = self._values, self._reached, self._depth
+        levels = 0 if isinstance(event, yaml.ScalarEvent) else 1
+        self._count(event, 1 + len(getattr(event, "value", "")) // _CHARACTERS_OF_A_VALUE, levels)
+        self._depth += levels
+        node = super().compose_node(parent, index)
+        self._depth -= levels
+        self._sizes[id(node)] = self._values - values, self._reached - self._depth
+        self._reached = max(reached, self._reached)
+        return node
+
+    def _count(self, event: yaml.Event, values: int, levels: int) -> None:
+        self._values += values
+        self._reached = max(self._reached, self._depth + levels)
+        if self._reached > DEEPEST or self._values > MOST_VALUES:
+            what = TOO_DEEP if self._reached > DEEPEST else _TOO_MANY
+            raise YamlError([(event.start_mark.line + 1 if event.start_mark else None, (), what)])
 
 
 _Loader.yaml_implicit_resolvers = {
@@ -43,13 +83,16 @@ def read_yaml(text: str) -> tuple[yaml.Node | None, Any]:
     :raises YamlError: lists all errors, or only the first.
     """
     try:
-        root = yaml.compose(text, Loader=_Loader)
-        repeated = [(line, place, "appears twice") for line, place in _repeated(root)]
-        value = yaml.load(text, Loader=_Loader)  # noqa: S506
+        loader = _Loader(text)
+        root = loader.get_single_node()
+        repeated = [(line, place, "appears twice") for line, place in islice(_repeated(root), MOST_LISTED)]
+        value = loader.construct_document(root) if root else None
+    except YamlError:
+        raise
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         raise YamlError([(mark.line + 1 if mark else None, (), _told(error))]) from error
-    except (RecursionError, ValueError) as error:
+    except ValueError as error:
         raise YamlError([(None, (), str(error))]) from error
     except (LookupError, AttributeError, TypeError) as error:  # PyYAML's, for `!!bool x` and the like
         raise YamlError([(None, (), "a value does not fit its `!!` tag")]) from error
@@ -86,7 +129,7 @@ def _repeated(root: yaml.Node | None) -> Iterator[tuple[int, Place]]:
     left: list[tuple[yaml.Node | None, list[int | str]]] = [(root, [])]
     while left:
         node, place = left.pop()
-        if id(node) in seen:  # an alias, perhaps of its own parent
+        if id(node) in seen:  # an alias
             continue
         seen.add(id(node))
         if isinstance(node, yaml.SequenceNode):

@@ -13,11 +13,11 @@ from typing import Any
 
 from cw_snapshot.coordinator.goodput.examples import EXAMPLES, PUBLISHED, Input, Published
 from cw_snapshot.coordinator.goodput.models import MOST_FAILURES, Fleet
+from cw_snapshot.coordinator.input_files import GOODPUT
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.coordinator.yaml_text import YamlError, lines_of, read_yaml
 from cw_snapshot.errors import CwError, ExitCode
 
-_LARGEST = 16 << 10
 _LONGEST = timedelta(days=365_000)
 
 
@@ -138,13 +138,10 @@ class Inputs:
 def read_inputs(path: Path) -> Inputs:
     """:raises GoodputInputsError: lists all errors."""
     try:
-        with path.open(encoding="utf-8") as file:
-            text = file.read(_LARGEST + 1)
+        text = GOODPUT.read(path).decode()
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "is not UTF-8 text"
         raise GoodputInputsError(path=path, evidence=[f"{path}: {why}"]) from error
-    if len(text) > _LARGEST:
-        raise GoodputInputsError(path=path, evidence=[f"{path}: is larger than 16 KiB"])
     return parse_inputs(text, path)
 
 

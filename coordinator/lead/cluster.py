@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import grpc
 
+from cw_snapshot.coordinator.input_files import read_cluster_file
 from cw_snapshot.coordinator.node.logs import LogBlock
 from cw_snapshot.coordinator.ownership import check_file
 from cw_snapshot.coordinator.protocol.tls import Identity
@@ -97,7 +98,7 @@ class Cluster:
         """:raises ClusterFileError: it is not a valid cluster file."""
         try:
             check_file(path)
-            data: dict[str, Any] = json.loads(path.read_bytes())
+            data: dict[str, Any] = read_cluster_file(path)
             if data["schema"] != SCHEMA:
                 raise ClusterFileError(path=path, why=f"its schema is {data['schema']}, not {SCHEMA}")
             names = ("authority", "certificate", "key")

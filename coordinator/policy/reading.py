@@ -6,18 +6,19 @@ import os
 import stat
 from collections.abc import Iterator
 from difflib import get_close_matches
+from functools import cache
 from pathlib import Path
 
 import yaml
 from pydantic import ValidationError
 
+from cw_snapshot.coordinator.input_files import POLICY, first_mistakes
 from cw_snapshot.coordinator.ownership import check_way
 from cw_snapshot.coordinator.policy.document import PolicyDocument
 from cw_snapshot.coordinator.yaml_text import Place, YamlError, read_yaml
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.trusted_paths import is_foreign
 
-_LARGEST = 1 << 20
 _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 
 
@@ -50,16 +51,14 @@ def read_policy(path: Path, *, obeyed: bool = False) -> PolicyDocument:
     try:
         if obeyed and is_foreign(check_way(path).stat()):  # before a stranger's FIFO can block us
             raise PolicyFileOpenError(path=path)
-        with path.open(encoding="utf-8") as file:
+        with path.open("rb") as file:
             status = os.fstat(file.fileno())
-            text = file.read(_LARGEST + 1)
+            text = POLICY.checked(file.read(POLICY.largest + 1)).decode()
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "is not UTF-8 text"
         raise PolicyFileError(path=path, evidence=[f"{path}: {why}"]) from error
     if obeyed and (status.st_uid not in (0, os.getuid()) or status.st_mode & _OTHERS_WRITE):
         raise PolicyFileOpenError(path=path)
-    if len(text) > _LARGEST:
-        raise PolicyFileError(path=path, evidence=[f"{path}: is larger than 1 MiB"])
     return parse_policy(text, path)
 
 
@@ -72,9 +71,9 @@ def parse_policy(text: str, path: Path) -> PolicyDocument:
     try:
         document = PolicyDocument.model_validate({} if data is None else data)
     except ValidationError as error:
-        found = [_told(path, root, e["loc"], _message(e["msg"], e["type"], e["loc"])) for e in error.errors()]
-        raise PolicyFileError(path=path, evidence=list(dict.fromkeys(found))) from error
-    if mistakes := [_told(path, root, place, what) for place, what in _contradictions(document)]:
+        found = (_told(path, root, e["loc"], _message(e["msg"], e["type"], e["loc"])) for e in error.errors())
+        raise PolicyFileError(path=path, evidence=list(dict.fromkeys(first_mistakes(found)))) from error
+    if mistakes := first_mistakes(_told(path, root, *found) for found in _contradictions(document)):
         raise PolicyFileError(path=path, evidence=mistakes)
     return document
 
@@ -132,6 +131,7 @@ def _message(text: str, kind: str, place: Place) -> str:
     return f"{told}; is {alike[0]} meant?" if alike else told
 
 
+@cache
 def _words() -> set[str]:
     """All field names of a policy file, at any depth."""
     schema = PolicyDocument.model_json_schema()

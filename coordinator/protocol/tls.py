@@ -11,6 +11,7 @@ import grpc
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
+from cw_snapshot.coordinator.input_files import KEY
 from cw_snapshot.coordinator.ownership import check_file, warn
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -72,6 +73,6 @@ class Identity:
 def _read(path: Path) -> bytes:
     try:
         check_file(path)
-        return path.read_bytes()
+        return KEY.read(path)
     except OSError as error:
         raise CertificateError(path=path, why=error.strerror) from error

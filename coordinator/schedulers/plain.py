@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from cw_snapshot.coordinator.input_files import read_cluster_file
 from cw_snapshot.coordinator.ownership import check_file
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob
 from cw_snapshot.coordinator.schedulers.marks import Marks
@@ -41,13 +41,14 @@ class PlainScheduler(Scheduler):
             return cls(job, Marks(folder))
         try:
             check_file(path)
-            data = json.loads(path.read_bytes())
+            data = read_cluster_file(path)
             pool, states = data.get("spares"), data.get("node_states", str(folder))
             if not isinstance(states, str) or not states or "\0" in states:
                 raise ValueError("node_states must be the path of a folder")
             if not isinstance(pool, list | None):
                 raise ValueError("spares must be a list of node names")
-            if unknown := [node for node in pool or () if node not in list(data.get("nodes", ()))]:
+            nodes = set(data.get("nodes", ()))
+            if unknown := [node for node in pool or () if not isinstance(node, str) or node not in nodes]:
                 raise ValueError(f"spares: {unknown[0]!r} is not among the nodes")
             return cls(job, Marks(path.parent / given_path(states)), pool)
         except (OSError, ValueError, TypeError, AttributeError) as error:
