@@ -21,6 +21,7 @@ from cw_snapshot.coordinator.resume.notice import Notice
 from cw_snapshot.coordinator.signals import interruptible, signal_behind
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.storage.owners import of_user
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.resume.supervised import Files, Supervised
@@ -98,7 +99,8 @@ def resume_or_run_command(
     context.store()
     job = _supervised(context, request, Files(*files), nodes)
     job.refuse_if_running()
-    done = resume(job.repository, request.job, job.restore, note, strict=strict)
+    owner = of_user(request.user) if request.user else None
+    done = resume(job.repository, request.job, job.restore, note, owner, strict=strict)
     if done.snapshot is None:
         tell_start(request, on_nodes=nodes is not None)
         job.start()

@@ -34,7 +34,7 @@ def rm_command(context: Context, force: bool, snapshots: tuple[str, ...]) -> Non
     drafts = Drafts(context.settings)
     found = {token: drafts.find(repository, token) for token in snapshots}
     for token, ref in found.items():
-        if token.startswith("latest:") and (last := repository.history(ref.job)[-1]) != ref:
+        if token.startswith("latest:") and (last := repository.history_for(token)[-1]) != ref:
             raise UsageError(
                 what=f"{token} is {ref.snapshot}, the newest good one, and not {last.snapshot}: name the "
                 "one to delete by its id"

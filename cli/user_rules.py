@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from cw_snapshot.coordinator.records.job_names import NameNotYoursError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 ALLOWED = {
@@ -31,15 +32,6 @@ class OnlyForRootError(CwError):
     """Only root may use {what}.
 
     Fix: do without it, or use sudo. docs/users.md lists what the agent does for ordinary users.
-    """
-
-    exit_code = ExitCode.NOT_PERMITTED
-
-
-class NameNotYoursError(CwError):
-    """All users share the names of jobs and snapshots, so yours must begin with `{prefix}`.
-
-    Fix: give {option} {prefix}{name}
     """
 
     exit_code = ExitCode.NOT_PERMITTED

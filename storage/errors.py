@@ -341,6 +341,15 @@ class SnapshotPinnedError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+class SeveralOwnersError(CwError):
+    """The job id {job} has been used by several owners: {owners}.
+
+    Fix: say whose you mean, as in `latest:{job}@{example}`.
+    """
+
+    exit_code = ExitCode.USAGE
+
+
 class SnapshotAmbiguousError(CwError):
     """The name "{token}" matches {count} snapshots.
 

@@ -37,6 +37,7 @@ from cw_snapshot.storage.errors import (
     PackDamagedError,
     RepositoryExistsError,
     RepositoryNotFoundError,
+    SeveralOwnersError,
     SnapshotAmbiguousError,
     SnapshotNotFoundError,
     StoreNotPermittedError,
@@ -46,6 +47,7 @@ from cw_snapshot.storage.keyring import Keyring, Opened
 from cw_snapshot.storage.keys import Effort, Secret, WrappingSecret
 from cw_snapshot.storage.load_index import OnDamage, load_index
 from cw_snapshot.storage.order import in_order, stand_in
+from cw_snapshot.storage.owners import LATEST, owner_of_commit, parse_latest
 from cw_snapshot.storage.pages import Bytes
 from cw_snapshot.storage.sealing import Sealer
 from cw_snapshot.storage.trash import TrashEntry
@@ -55,7 +57,6 @@ _MAX_CONFIG_SIZE = 1 << 20
 _ID_TRIES = 8
 MOST_BEFORE = 256
 """Most predecessors that a commit lists."""
-_LATEST = "latest:"
 
 
 class Repository:
@@ -205,7 +206,24 @@ class Repository:
         return sorted(refs)
 
     def history(self, job: str) -> list[SnapshotRef]:
-        """The snapshots of a job, damaged ones too, in the order of their takes, whatever clocks say."""
+        """A job id's snapshots, damaged ones too, in the order of their takes, whatever clocks say."""
+        known, damaged = self._commits_of(job)
+        return _ordered([*known, *damaged])
+
+    def history_for(self, token: str) -> list[SnapshotRef]:
+        """The history of the job in `latest:JOB[@OWNER]`. A damaged commit may be any owner's.
+
+        :raises SeveralOwnersError: the token must name one.
+        """
+        job, owner = parse_latest(token)
+        known, damaged = self._commits_of(job)
+        if owner is None and len(owners := sorted(set(map(owner_of_commit, known)))) > 1:
+            raise SeveralOwnersError(job=job, owners=", ".join(owners), example=owners[-1])
+        own = [commit for commit in known if owner in (None, owner_of_commit(commit))]
+        return _ordered([*own, *damaged]) if own or not known else []
+
+    def _commits_of(self, job: str) -> tuple[list[Commit], list[Commit]]:
+        """The readable commits under a job id, and stand-ins for the damaged ones."""
         refs = self.list_snapshots(job)
         found = self._read_each(refs)
         known = [commit for commit in found if isinstance(commit, Commit)]
@@ -214,7 +232,7 @@ class Repository:
             for ref, what in zip(refs, found, strict=True)
             if isinstance(what, IntegrityError)
         ]
-        return [commit.ref for commit in in_order([*known, *damaged], datetime.now(UTC))]
+        return known, damaged
 
     def read_commit(self, ref: SnapshotRef) -> Commit:
         """The commit of `ref`, checked.
@@ -251,15 +269,16 @@ class Repository:
             return list(pool.map(read, refs))
 
     def find(self, token: str) -> SnapshotRef:
-        """The one snapshot that `token` names: an id, a name, `latest:JOB`, or an id prefix.
+        """The one snapshot that `token` names: an id, a name, `latest:JOB[@OWNER]`, or an id prefix.
 
         A whole id or name wins over a prefix of another id. The latest is the newest that is not marked as
         bad; if all are, the newest.
 
         :raises SnapshotNotFoundError: it names none.
         :raises SnapshotAmbiguousError: it names several; they are in the evidence.
+        :raises SeveralOwnersError: as :meth:`history_for`.
         """
-        if token.startswith(_LATEST):
+        if token.startswith(LATEST):
             return self._latest(token)
         refs = self.list_snapshots()
         damaged: list[IntegrityError] = []
@@ -296,11 +315,10 @@ class Repository:
         self.backend.delete(layout.mark_name(ref.job, ref.snapshot))
 
     def _latest(self, token: str) -> SnapshotRef:
-        job = token.removeprefix(_LATEST)
-        refs = self.history(job)
+        refs = self.history_for(token)
         if not refs:
             raise SnapshotNotFoundError(token=token)
-        bad = {found.name for found in self.backend.list(f"{layout.BAD}{job}/")}
+        bad = {found.name for found in self.backend.list(f"{layout.BAD}{refs[0].job}/")}
         return ([ref for ref in refs if layout.mark_name(ref.job, ref.snapshot) not in bad] or refs)[-1]
 
     def _create(self, name: str, data: Bytes) -> bool:
@@ -359,6 +377,10 @@ class Repository:
         if found is None:
             return ObjectMissingError(name=name, store=self.backend.location)
         return PackDamagedError(name=name, what=f"it has {found} bytes instead of {size}")
+
+
+def _ordered(commits: Iterable[Commit]) -> list[SnapshotRef]:
+    return [commit.ref for commit in in_order(commits, datetime.now(UTC))]
 
 
 def _honours_conditions(backend: Backend) -> bool:

@@ -1,4 +1,4 @@
-"""Which snapshots to keep: restic's rules, applied per job. Pure.
+"""Which snapshots to keep: restic's rules, applied per job, which is an id and an owner. Pure.
 
 A rule such as `daily=7` keeps the newest snapshot of each of the last seven days that have one; while there
 are fewer such days, also the oldest snapshot of all, so that a job's history is as long as it can be. A
@@ -28,6 +28,7 @@ class Candidate:
     """Whether it can be restored. A bad one counts for no rule, and expires once a newer good one exists."""
     rival: bool = False
     """It may be the newest: its time suggests so, and nothing contradicts that."""
+    owner: str = ""
 
 
 @dataclass(frozen=True)
@@ -67,10 +68,10 @@ class Verdict:
 def judge(candidates: Iterable[Candidate], policy: RetentionPolicy, now: datetime) -> list[Verdict]:
     """One verdict for each snapshot.
 
-    :param candidates: by job, then from the oldest to the newest; so are the verdicts.
+    :param candidates: by job id and owner, then from the oldest to the newest; so are the verdicts.
     """
     verdicts = []
-    for _, snapshots in groupby(candidates, key=lambda found: found.ref.job):
+    for _, snapshots in groupby(candidates, key=lambda found: (found.ref.job, found.owner)):
         verdicts += _judge_job(list(snapshots), policy, now)
     return verdicts
 

@@ -21,6 +21,7 @@ from cw_snapshot.coordinator.records import operation_records as records
 from cw_snapshot.coordinator.records import start_findings
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs import JobRecord
+from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import read_json
@@ -65,6 +66,7 @@ class _Reading:
         self._store = JobRecords(settings.state_dir)
         self._jobs: dict[str, JobFacts] = {}
         self._on_nodes: list[ClusterJob] = []
+        self._owners: dict[str, str] = {}
         self._begun: dict[str, float] = {}
         """When the take of each snapshot began. Its commit is dated after the upload."""
         self._unread: list[str] = []
@@ -135,7 +137,7 @@ class _Reading:
             with suppress(OSError):
                 job.last_seen = Path(record.status if failed else record.log).lstat().st_mtime
         job.started, job.incarnation = _seconds(record.started), int(record.incarnation)
-        job.restored_from = str(record.restored_from)
+        job.restored_from, self._owners[job.id] = str(record.restored_from), owner_of(record)
         job.command = shlex.join(self._redactor.arguments(record.command))
         job.labels = " ".join(self._redactor.environment(f"{k}={v}" for k, v in record.labels.items()))
         job.findings = start_findings.read(record.start_findings)
@@ -182,7 +184,9 @@ class _Reading:
 
     def _ask_repository(self) -> None:
         running = {job.id: job.restored_from for job in self._jobs.values() if job.may_run}
-        found, why = remote_facts.within(self._limit, lambda: remote_facts.snapshots(self._settings, running))
+        found, why = remote_facts.within(
+            self._limit, lambda: remote_facts.snapshots(self._settings, running, self._owners)
+        )
         if why:
             self._unread.insert(0, f"repository: {why}")
         else:

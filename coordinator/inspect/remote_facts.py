@@ -20,6 +20,7 @@ from cw_snapshot.storage.commit import Commit, SnapshotRef
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 from cw_snapshot.storage.marks import bad_snapshots
 from cw_snapshot.storage.order import in_order, stand_in
+from cw_snapshot.storage.owners import owner_of_commit
 
 RECENT = 20
 """How many snapshots of each job to read: each costs a request."""
@@ -72,10 +73,13 @@ def describe(error: Exception) -> str:
     return str(error) if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
 
 
-def snapshots(settings: Settings, running: Mapping[str, str]) -> Iterator[tuple[str, list[Event], list[str]]]:
+def snapshots(
+    settings: Settings, running: Mapping[str, str], owners: Mapping[str, str]
+) -> Iterator[tuple[str, list[Event], list[str]]]:
     """Each job's id, its recent snapshots in order, and what is wrong with unreadable ones.
 
     :param running: the jobs to read first, each with the snapshot it was restored from.
+    :param owners: of the jobs that have a record here. Other owners' snapshots don't protect them.
     """
     repository = open_repository(settings)
     refs = defaultdict[str, list[SnapshotRef]](list, {job: [] for job in running})
@@ -84,7 +88,7 @@ def snapshots(settings: Settings, running: Mapping[str, str]) -> Iterator[tuple[
     bad = bad_snapshots(repository)
     depth = min(RECENT, max(_FEWEST, _REQUESTS // max(1, len(refs))))
 
-    def read(job: str) -> tuple[str, list[Event], list[str]]:
+    def read(job: str, depth: int = depth) -> tuple[str, list[Event], list[str]]:
         wanted = {*refs[job][-depth:], *[ref for ref in refs[job] if ref not in bad][-1:]}
         wanted.update(ref for ref in refs[job] if ref.snapshot == running.get(job))
         commits, damaged = [], {}
@@ -95,9 +99,12 @@ def snapshots(settings: Settings, running: Mapping[str, str]) -> Iterator[tuple[
                 continue
             except IntegrityError as error:
                 damaged[ref] = error.message
+        own = [c for c in commits if job not in owners or owner_of_commit(c) == owners[job]]
+        if len(own) < len(commits) and depth < len(refs[job]):  # its own may be older
+            return read(job, len(refs[job]))
         events = [
             _event(c, "damaged" if c.ref in damaged else "marked bad" if c.ref in bad else "ok")
-            for c in in_order([*commits, *(stand_in(ref, commits) for ref in damaged)], datetime.now(UTC))
+            for c in in_order([*own, *(stand_in(ref, commits) for ref in damaged)], datetime.now(UTC))
         ]
         return job, events, list(damaged.values())
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from cw_snapshot.coordinator.records.cluster_records import JobRecords
+from cw_snapshot.coordinator.records.job_names import fitted
 from cw_snapshot.coordinator.records.jobs import JobRecord, JobState, readable, tree_stores
 from cw_snapshot.coordinator.records.standbys import Target
 from cw_snapshot.errors import CwError, ExitCode, UsageError
@@ -70,7 +71,7 @@ def job_in(container: Container, name: str | None, state_dir: Path) -> tuple[str
     usual = f"{container.namespace}.{container.pod}" if container.pod else container.name
     root = finding.job_root(container)
     finding.refuse_exec_sessions(container, root)
-    return name or usual[:64], root
+    return name or fitted(usual), root
 
 
 def _holds(container: Container, record: JobRecord) -> bool:

@@ -89,7 +89,7 @@ def explain(
     :param repository: None leaves retention out.
     """
     rules = assign(document, jobs)
-    found = [_one(job, rules.get(job.id), memory(job.id), repository, now) for job in jobs]
+    found = [_one(job, rules.get(job.id), memory(job.id).of(job.owner), repository, now) for job in jobs]
     for job, one in zip(jobs, found, strict=True):
         if job.id in rules and rules[job.id].heals:
             one.notes += _healing(rules[job.id], job, charts.of(job.id, now) if charts else Chart(), now)
@@ -123,7 +123,8 @@ def _one(
     if repository is not None:
         found.notes += notes_of_job(repository, job.id)
     if repository is not None and rules.retention is not None:
-        found.verdicts = verdicts(repository, job.id, retention_policy(rules.retention, rules.zone))
+        policy = retention_policy(rules.retention, rules.zone)
+        found.verdicts = verdicts(repository, job.id, policy, job.owner)
     return found
 
 

@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.policy.pod_facts import PodFacts
 from cw_snapshot.coordinator.policy.rules import Job
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
 from cw_snapshot.coordinator.records.jobs import JobState, JobStore, readable
+from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.settings import Settings
 
 _TICKS = os.sysconf("SC_CLK_TCK")
@@ -78,6 +79,7 @@ def _of_node(store: JobStore, tell: Tell) -> Iterator[Job]:
                 record.labels,
                 limit=record.ends,
                 namespace=_namespace(record.owner),
+                owner=owner_of(record),
             )
 
 
@@ -107,4 +109,5 @@ def _of_nodes(
                 _namespace(job.owner),
                 tuple(job.nodes),
                 from_caches=job.restored_from in cached,
+                owner=owner_of(job),
             )

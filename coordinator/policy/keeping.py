@@ -1,8 +1,8 @@
-"""Applying retention to a job's snapshots, and finding the newest good one.
+"""Applying retention to a job's snapshots.
 
 The runner starts this module as a separate process:
 
-    python -I -m cw_snapshot.coordinator.policy.keeping JOB     the retention section on stdin, as JSON
+    python -I -m cw_snapshot.coordinator.policy.keeping JOB     owner and retention on stdin, as JSON
 """
 
 from __future__ import annotations
@@ -29,10 +29,11 @@ from cw_snapshot.storage.repository import Repository
 from cw_snapshot.storage.retention import Candidate, RetentionPolicy, Verdict, judge
 
 
-def _candidates(repository: Repository, job: str) -> list[Candidate]:
+def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[Candidate]:
     """The snapshots of a job as retention sees them. Leaves out any with a damaged commit: its time is
     unknown, and someone should inspect it.
 
+    :param owner: empty for all who have used the id.
     :raises UnsupportedFormatError: a newer version has made one, which may be the newest.
     """
 
@@ -40,22 +41,18 @@ def _candidates(repository: Repository, job: str) -> list[Candidate]:
         if isinstance(error, UnsupportedFormatError):
             raise error
 
-    return candidates(repository, repository.list_snapshots(job), damaged)
+    found = candidates(repository, repository.list_snapshots(job), damaged)
+    return [one for one in found if owner in ("", one.owner)]
 
 
-def verdicts(repository: Repository, job: str, policy: RetentionPolicy) -> list[Verdict]:
+def verdicts(repository: Repository, job: str, policy: RetentionPolicy, owner: str = "") -> list[Verdict]:
     """The verdict on each snapshot of a job, oldest first. Deletes nothing."""
-    return judge(_candidates(repository, job), policy, datetime.now(UTC))
+    return judge(snapshots_of(repository, job, owner), policy, datetime.now(UTC))
 
 
-def newest_good(repository: Repository, job: str) -> list[SnapshotRef]:
-    """The snapshots of a job that are not marked as bad, newest first."""
-    return [found.ref for found in reversed(_candidates(repository, job)) if found.good]
-
-
-def keep(repository: Repository, job: str, policy: RetentionPolicy) -> list[SnapshotRef]:
+def keep(repository: Repository, job: str, policy: RetentionPolicy, owner: str = "") -> list[SnapshotRef]:
     """Delete the snapshots of a job that no rule keeps; returns them."""
-    gone = [verdict.ref for verdict in verdicts(repository, job, policy) if not verdict.stays]
+    gone = [verdict.ref for verdict in verdicts(repository, job, policy, owner) if not verdict.stays]
     for ref in gone:
         with suppress(SnapshotNotFoundError):  # already deleted
             repository.delete_snapshot(ref)
@@ -68,7 +65,8 @@ def main(arguments: Sequence[str]) -> int:
         settings = load_settings(os.environ, {})
         given: dict[str, Any] = json.load(sys.stdin)
         policy = retention_policy(Retention.model_validate(given["retention"]), given["timezone"])
-        gone = keep(audit.watch(settings, open_repository(settings)), arguments[0], policy)
+        repository = audit.watch(settings, open_repository(settings))
+        gone = keep(repository, arguments[0], policy, given.get("owner", ""))
     except CwError as error:
         print(json.dumps({"code": error.code, "message": error.message, "evidence": error.evidence}))
         return int(error.exit_code)

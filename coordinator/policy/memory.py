@@ -44,6 +44,8 @@ class Story:
     """The results for one job. Times are seconds since 1970."""
 
     policy: str = ""
+    owner: str = ""
+    """The job's; empty if an older version wrote this."""
     begun_at: float = 0.0
     """When the job began, or was restored from a durable snapshot."""
     newest: str = ""
@@ -140,6 +142,12 @@ class JobMemory:
 
     pasts: dict[Task, Past] = field(default_factory=dict)
     story: Story = field(default_factory=Story)
+
+    def of(self, owner: str) -> JobMemory:
+        """This memory, or a new one if the job's id has passed to another owner."""
+        memory = self if self.story.owner in ("", owner) else JobMemory()
+        memory.story.owner = owner
+        return memory
 
 
 class Memory:

@@ -58,6 +58,7 @@ class Job:
     """The triggers whose condition holds now."""
     from_caches: bool = False
     """It was restored from a snapshot that is not durable, so its start is no safe point."""
+    owner: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -263,7 +263,7 @@ class Runner:
             rules = self._rules.get(job.id)
             if rules is None:
                 continue
-            memory = self._remember(job.id, now)
+            memory = self._memories[job.id] = self._remember(job.id, now).of(job.owner)
             memory.story.policy = rules.policy
             if not job.from_caches:
                 memory.story.begun_at = round(now.wall_at(job.begun))

@@ -28,6 +28,7 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, label, together
 from cw_snapshot.storage.commit import snapshot_time
+from cw_snapshot.storage.owners import latest
 
 SCHEMA = "cw-snapshot/policy-event/1"
 _KEEPING = (*OURS[:-1], "cw_snapshot.coordinator.policy.keeping")
@@ -178,6 +179,7 @@ class RealWork(Work):
     async def _keep(self, run: _Run, retention: Retention) -> None:
         run = replace(run, task=_RETENTION, why=_RETENTION)
         given = {"retention": retention.model_dump(mode="json"), "timezone": run.rules.zone}
+        given["owner"] = run.story.owner
         ended = await commands.run([*_KEEPING, run.job], self._environment, _KEEP, given)
         if ended.code != ExitCode.OK:
             await self._failed(run, ended.error, ended.message)
@@ -192,7 +194,7 @@ class RealWork(Work):
 
     async def _look_after(self, run: _Run) -> Outcome:
         story, rules = run.story, run.rules
-        words = [*PATIENT, run.task, f"latest:{run.job}", "--json"]
+        words = [*PATIENT, run.task, latest(run.job, story.owner), "--json"]
         if run.task == Task.VERIFY.value:
             # Pick different chunks each time, so that all are read eventually.
             sample = rules.verify.sample if rules.verify else 1.0

@@ -1,4 +1,4 @@
-"""Reading operation records: lookup, status and retention.
+"""Reading operation records: lookup and status.
 
 Format: docs/internals/operations.md.
 """
@@ -6,12 +6,9 @@ Format: docs/internals/operations.md.
 from __future__ import annotations
 
 import platform
-import re
-import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +18,7 @@ from cw_snapshot.coordinator.records.presence import lives, seen_from_here
 from cw_snapshot.coordinator.state import StateDamagedError, read_json
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.procfs import boot_id
+from cw_snapshot.storage.owners import LATEST, ROOT, parse_latest
 
 RECORD = "operation.json"
 RECOVERABLE = "recoverable.json"
@@ -29,14 +27,10 @@ PROGRESS = "progress.json"
 written every second and may be lost."""
 
 RUNNING, DIED, ELSEWHERE = "running", "died", "elsewhere"
-_TIME = "%Y%m%dT%H%M%SZ"
 _TIME_LENGTH = len("20260131T235959Z")
-_NAME = re.compile(r"\d{8}T\d{6}Z-[a-z]+-[0-9a-f]{8}(\.\d+)?")
 _TOLD = 5
 """How many operations to suggest when the requested one does not exist."""
 _LOOK_SECONDS = 0.05
-_BEGINS = timedelta(minutes=1)
-"""A younger folder without a record belongs to an operation that is just starting."""
 
 
 class OperationNotFoundError(CwError):
@@ -75,11 +69,12 @@ def is_part(name: str) -> bool:
 
 
 def find_operation(state_dir: Path, wanted: str) -> Path:
-    """The folder of an operation: by id or a unique prefix of one, `latest`, `latest:JOB`.
+    """The folder of an operation: by id or a unique prefix of one, `latest`, `latest:JOB[@OWNER]`.
 
     A node's part of an operation matches only if no whole operation does.
 
     :raises OperationNotFoundError: none, or several.
+    :raises SeveralOwnersError: `latest:JOB` must name one.
     """
     kept = by_age(state_dir)
     whole = [folder for folder in kept if not is_part(folder.name)]
@@ -96,11 +91,26 @@ def find_operation(state_dir: Path, wanted: str) -> Path:
 def _fitting(kept: list[Path], wanted: str) -> list[Path]:
     if wanted == "latest":
         return kept[-1:]
-    if wanted.startswith("latest:"):
-        job = wanted.partition(":")[2]
-        return [folder for folder in kept if read_record(folder).get("job") == job][-1:]
+    if wanted.startswith(LATEST):
+        return _latest(kept, *parse_latest(wanted))
     found = [folder for folder in kept if wanted and folder.name.startswith(wanted)]
     return [folder for folder in found if folder.name == wanted] or found
+
+
+def _latest(kept: list[Path], job: str, owner: str | None) -> list[Path]:
+    """Without an owner, one that runs is meant: it holds the id's lock, and errors name it so."""
+    own = [
+        (folder, record)
+        for folder in kept
+        if (record := read_record(folder)).get("job") == job and owner in (None, record.get("owner"))
+    ]
+    # A take of a container that has no job record is root's, whoever owns the container.
+    owners = sorted({str(record.get("owner", ROOT)) for _, record in own} - {ROOT})
+    if len(owners) > 1 and standing(own[-1][1]) != RUNNING:
+        from cw_snapshot.storage.errors import SeveralOwnersError  # `ps` can do without
+
+        raise SeveralOwnersError(job=job, owners=", ".join(owners), example=owners[-1])
+    return [folder for folder, _ in own[-1:]]
 
 
 def by_age(state_dir: Path) -> list[Path]:
@@ -151,7 +161,9 @@ def _read(path: Path) -> dict[str, Any]:
 
 def operation_of_snapshot(state_dir: Path, snapshot: str) -> dict[str, Any] | None:
     """The record of the take that made a snapshot, if it was made here and is still kept."""
-    return next((record for folder, record in _takes(state_dir) if _made(folder, record) == snapshot), None)
+    return next(
+        (record for folder, record in _takes(state_dir) if snapshot_of(folder, record) == snapshot), None
+    )
 
 
 def last_snapshot(state_dir: Path, job: str, since: str) -> str | None:
@@ -159,11 +171,14 @@ def last_snapshot(state_dir: Path, job: str, since: str) -> str | None:
 
     :param since: the job's start time, in UTC and ISO 8601.
     """
-    own = (_made(folder, r) for folder, r in _takes(state_dir) if r["job"] == job and r["begun"] >= since)
+    own = (
+        snapshot_of(folder, r) for folder, r in _takes(state_dir) if r["job"] == job and r["begun"] >= since
+    )
     return next(filter(None, own), None)
 
 
-def _made(folder: Path, record: Mapping[str, Any]) -> str | None:
+def snapshot_of(folder: Path, record: Mapping[str, Any]) -> str | None:
+    """The snapshot that a take has made, durable or only recoverable."""
     return record.get("result", {}).get("snapshot") or read_recoverable(folder).get("snapshot") or None
 
 
@@ -223,40 +238,6 @@ def running_restore(state_dir: Path, job: str) -> str | None:
             if record.get("job") == job and standing(record) == RUNNING:
                 return folder.name
     return None
-
-
-def to_forget(
-    names: Sequence[str], now: datetime, most: int, longest: timedelta, keep: Callable[[str], bool]
-) -> list[str]:
-    """Which records are deleted: all but the newest `most`, and those older than `longest`.
-
-    :param names: the names of all records; names of any other form are ignored.
-    :param keep: says whether to keep a record that would otherwise be deleted.
-    """
-    ours = sorted(name for name in names if _NAME.fullmatch(name))
-    oldest = f"{now.astimezone(UTC) - longest:{_TIME}}"
-    surplus = len(ours) - most
-    old = [name for at, name in enumerate(ours) if at < surplus or name[:_TIME_LENGTH] < oldest]
-    return [name for name in old if not keep(name)]
-
-
-def forget_old(state_dir: Path, most: int, longest: timedelta) -> None:
-    """Delete old records; never that of a running operation. Best effort."""
-    folder = folder_of(state_dir)
-
-    def runs(name: str) -> bool:
-        record = read_record(folder / name)
-        if record:
-            return standing(record) in (RUNNING, ELSEWHERE)
-        try:
-            return time.time() - (folder / name).stat().st_mtime < _BEGINS.total_seconds()
-        except OSError:
-            return False
-
-    with suppress(OSError):
-        names = [path.name for path in folder.iterdir()]
-        for name in to_forget(names, datetime.now(UTC), most, longest, runs):
-            shutil.rmtree(folder / name, ignore_errors=True)
 
 
 def summary(folder: Path) -> dict[str, Any]:

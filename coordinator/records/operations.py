@@ -19,13 +19,13 @@ from typing import Any, BinaryIO
 
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs import now_text
+from cw_snapshot.coordinator.records.operation_expiry import forget_old
 from cw_snapshot.coordinator.records.operation_records import (
     PROGRESS,
     RECORD,
     RECOVERABLE,
     RUNNING,
     folder_of,
-    forget_old,
     host,
 )
 from cw_snapshot.coordinator.records.progress import ProgressFile

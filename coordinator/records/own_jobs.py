@@ -9,6 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs, JobRecords
+from cw_snapshot.coordinator.records.job_names import is_shared
 from cw_snapshot.coordinator.records.jobs import JobNotFoundError, JobStore, JobView, readable, tree_store
 from cw_snapshot.coordinator.records.owners import of_uid, owner_of
 from cw_snapshot.errors import CwError, ExitCode
@@ -21,6 +22,15 @@ class JobIdTakenError(CwError):
     """
 
     exit_code = ExitCode.NOT_PERMITTED
+
+
+def keeps_id(job: JobView | ClusterJob, claimant: str) -> bool:
+    """Whether a job keeps its id from an owner. It does even after its end, unless the two share it."""
+    if isinstance(job, JobView):
+        name, owner, over = job.record.id, owner_of(job.record), not job.runs
+    else:
+        name, owner, over = job.id, owner_of(job), job.stopped or job.stop_asked
+    return owner != claimant and not (over and is_shared(name, owner, claimant))
 
 
 class _OwnClusterJobs(ClusterJobs):
@@ -36,7 +46,7 @@ class _OwnClusterJobs(ClusterJobs):
         return [job.id for job in readable(super().names(), self.find, lambda _: None) if job]
 
     def refuse_foreign(self, job: str) -> None:
-        if super().find(job) and not self.find(job):
+        if (found := super().find(job)) and keeps_id(found, self._owner):
             raise JobIdTakenError(job=job)
 
     def save(self, record: ClusterJob) -> None:
@@ -72,9 +82,9 @@ class OwnJobs(JobRecords):
     def refuse_if_running(self, job: str) -> None:
         """Every start and restore calls this under the job's lock.
 
-        :raises JobIdTakenError: the id is another owner's, even if that job has ended.
+        :raises JobIdTakenError: the id is another owner's: see :func:`keeps_id`.
         """
-        if super().knows(job) and not self.knows(job):
+        if super().knows(job) and keeps_id(super().find(job), self._owner):
             raise JobIdTakenError(job=job)
         self.cluster.refuse_foreign(job)
         super().refuse_if_running(job)

@@ -1,14 +1,12 @@
-"""Whose a job or a snapshot is: `uid:N`, or `kubernetes:NAMESPACE`. What is in doubt is root's."""
+"""Whose a job is. Owners and their snapshots: :mod:`cw_snapshot.storage.owners`."""
 
 from __future__ import annotations
 
-import pwd
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
-if TYPE_CHECKING:
-    from cw_snapshot.storage.commit import Commit
+from cw_snapshot.storage.owners import ROOT, of_uid, of_user, owner_of_commit
 
-ROOT = "uid:0"
+__all__ = ["ROOT", "Owned", "of_uid", "of_user", "owner_of", "owner_of_commit"]
 
 
 class Owned(Protocol):
@@ -21,24 +19,5 @@ class Owned(Protocol):
     def user(self) -> str: ...
 
 
-def of_uid(uid: int) -> str:
-    return f"uid:{uid}"
-
-
-def of_user(user: str) -> str:
-    """The owner that a name or number, as given to `run --user`, stands for on this machine."""
-    try:
-        return of_uid(int(user) if user.isascii() and user.isdigit() else pwd.getpwnam(user or "root").pw_uid)
-    except (KeyError, ValueError):
-        return ROOT
-
-
 def owner_of(record: Owned) -> str:
     return record.owner or of_user(record.user)
-
-
-def owner_of_commit(commit: Commit) -> str:
-    if owner := commit.summary.get("owner"):
-        return str(owner)
-    job = commit.summary.get("cluster_job") or commit.summary.get("job") or {}
-    return str(job.get("owner") or of_user(job.get("user", "")))

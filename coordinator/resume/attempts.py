@@ -13,12 +13,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from cw_snapshot.coordinator.policy.keeping import newest_good
+from cw_snapshot.coordinator.policy.keeping import snapshots_of
+from cw_snapshot.coordinator.records.job_names import is_named_for
 from cw_snapshot.coordinator.signals import signal_behind
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.commit import SnapshotRef
 from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.marks import distrust_packs, mark_bad
+from cw_snapshot.storage.owners import ROOT
 from cw_snapshot.storage.reader import TreeReader
 from cw_snapshot.storage.repository import Repository
 
@@ -65,6 +67,16 @@ class StrictlyNotResumedError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+class OtherOwnersSnapshotsError(CwError):
+    """The snapshots of job {job} belong to {others}, not to {owner}; nothing was started.
+
+    Fix: to resume that job, give its --user. To start from the beginning: `cw-snapshot run`, or another
+    --job-id.
+    """
+
+    exit_code = ExitCode.NOT_PERMITTED
+
+
 @dataclass(slots=True)
 class Resumed:
     """What became of a job."""
@@ -85,6 +97,7 @@ def resume(
     job: str,
     restore: Callable[[SnapshotRef], None],
     tell: Callable[[str], None],
+    owner: str | None = None,
     *,
     strict: bool = False,
 ) -> Resumed:
@@ -92,12 +105,14 @@ def resume(
 
     :param restore: brings a job back, or raises and leaves nothing behind.
     :param tell: receives each snapshot's failure before the next is tried.
+    :param owner: the job's. None: the only one that the id has had, or else root.
     :raises CwError: the job runs, or may; or another version of cw-snapshot has made a snapshot.
     :raises NotResumedError, StrictlyNotResumedError: it must not be started from scratch.
+    :raises OtherOwnersSnapshotsError: see :func:`newest_good`.
     :raises StoreError: the store does not answer.
     """
     found, refused, dead = Resumed(job), list[str](), dict[SnapshotRef, dict[str, Any]]()
-    for ref in newest_good(repository, job):
+    for ref in newest_good(repository, job, owner):
         try:
             _try(restore, ref, tell)
         except CwError as error:
@@ -146,6 +161,19 @@ def resume(
         raise NotResumedError(job=job, evidence=refused)
     found.why = "no good snapshot is left" if found.failed else "there is no good snapshot"
     return found
+
+
+def newest_good(repository: Repository, job: str, owner: str | None = None) -> list[SnapshotRef]:
+    """The snapshots of a job that are not marked as bad, newest first. Takes `owner` as :func:`resume` does.
+
+    :raises OtherOwnersSnapshotsError: only others have some, so the owner may be a mistake.
+    """
+    found = snapshots_of(repository, job)
+    owners = sorted({one.owner for one in found})
+    owner = owner or (owners[0] if len(owners) == 1 else ROOT)
+    if owners and owner not in owners and not is_named_for(job, owner):
+        raise OtherOwnersSnapshotsError(job=job, others=", ".join(owners), owner=owner)
+    return [one.ref for one in reversed(found) if one.good and one.owner == owner]
 
 
 def _is_all_here(repository: Repository, ref: SnapshotRef) -> bool:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 
+from cw_snapshot.coordinator.opening import open_repository
 from cw_snapshot.coordinator.records import start_findings
+from cw_snapshot.coordinator.records.job_names import NameNotYoursError, is_named_for, prefixes
+from cw_snapshot.coordinator.records.own_jobs import keeps_id
 from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
 from cw_snapshot.coordinator.records.standbys import Standby
 from cw_snapshot.coordinator.standby.caller import Caller
+from cw_snapshot.coordinator.standby.claims import may_claim
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.preflight.container_findings import obstacles
-from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 from cw_snapshot.storage.repository import Repository
 
 
@@ -56,15 +58,22 @@ def admit(caller: Caller) -> None:
     """Check a standby against what its node knows.
 
     :raises ContainerHasJobError, JobIdTakenError, AgentAloneError, ContainerUnprotectableError: not served.
+    :raises NameNotYoursError: the same, because of its job's id.
     :raises StartRefusedError: the same, because of the setting `strict_start`.
     """
     job, owner = caller.job, caller.container.owner
     if (bound := caller.standbys.bind(caller.container.init, job)) != job:
         raise ContainerHasJobError(job=job, bound=bound)
-    records = [store.find(job).record for store in (caller.records, caller.store) if store.knows(job)]
-    known = caller.records.cluster.find(job)
-    if any(owner_of(record) != owner for record in records) or (known and owner_of(known) != owner):
+    views = [store.find(job) for store in (caller.records, caller.store) if store.knows(job)]
+    if any(keeps_id(one, owner) for one in (*views, caller.records.cluster.find(job)) if one):
         raise JobIdTakenError(job=job, owner=owner)
+    # An owner keeps an id that root has given it, or that it has used before.
+    if not (
+        may_claim(caller.container, job)
+        or any(owner_of(view.record) == owner for view in views)
+        or owner in _owners(open_repository(caller.settings), job)
+    ):
+        raise NameNotYoursError(prefix=f"{prefixes(caller.container.uid)[0]}.", option="--job-id", name=job)
     if not caller.alone and not (caller.node and caller.settings.cluster):
         raise AgentAloneError(trees=caller.request.trees)
     if found := obstacles(caller.peer.pid):
@@ -79,11 +88,14 @@ def findings_of(caller: Caller, everybody: Sequence[Standby]) -> list[Finding]:
 
 
 def admit_to_snapshots(caller: Caller, repository: Repository) -> None:
-    """Keep a stranger from adding to a job's history, or marking it. The restore checks the owner again.
+    """Keep a stranger from beginning a history under a used id. The restore checks the owner again.
 
-    :raises JobIdTakenError: a snapshot of the job is another owner's.
+    :raises JobIdTakenError: the id's snapshots are all other owners', and it is not named for this one.
     """
-    for ref in repository.list_snapshots(caller.job):
-        with suppress(IntegrityError, SnapshotNotFoundError):
-            if owner_of_commit(repository.read_commit(ref)) != caller.container.owner:
-                raise JobIdTakenError(job=caller.job, owner=caller.container.owner)
+    job, owner = caller.job, caller.container.owner
+    if not is_named_for(job, owner) and (owners := _owners(repository, job)) and owner not in owners:
+        raise JobIdTakenError(job=job, owner=owner)
+
+
+def _owners(repository: Repository, job: str) -> set[str]:
+    return set(map(owner_of_commit, repository.read_commits(repository.list_snapshots(job))[0]))

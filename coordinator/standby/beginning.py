@@ -23,7 +23,7 @@ from cw_snapshot.coordinator.lead.site import Quiet
 from cw_snapshot.coordinator.opening import open_repository
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
-from cw_snapshot.coordinator.records import start_findings
+from cw_snapshot.coordinator.records import audit, start_findings
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob
 from cw_snapshot.coordinator.records.jobs import new_record, now_text
 from cw_snapshot.coordinator.records.standbys import Standby, container_log
@@ -145,7 +145,7 @@ def _resume_or_start(caller: Caller, everybody: Sequence[Standby], silent: Seque
             caller.tell(f"note: {line}")
         _warn(caller, report.start_findings)
 
-    done = resume(repository, job, bring_back, caller.tell)
+    done = resume(repository, job, bring_back, caller.tell, caller.container.owner)
     if done.snapshot:
         send(caller.connection, f"restored {job} goes on from {done.snapshot}: {done.why}")
     elif done.failed:
@@ -177,7 +177,8 @@ def _resume_or_start(caller: Caller, everybody: Sequence[Standby], silent: Seque
 def _start(caller: Caller, why: str, least: int, *, early: bool) -> None:
     """Have the standby fork the command, record it, and only then let it run."""
     job, store, peer, target = caller.job, caller.store, caller.peer, caller.standby.target
-    with exclusive(store.lock_path(job), job):
+    trail = audit.action(caller.settings, "run", job=job, owner=target.owner)
+    with trail, exclusive(store.lock_path(job), job):
         incarnation, own = store.next_incarnation(job, least)
         for name, value in _variables(caller, early=early).items() - caller.environment.items():
             send(caller.connection, f"env {name}={value}")

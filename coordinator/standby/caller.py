@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.node import start_check
 from cw_snapshot.coordinator.node.local_socket import peer_of
 from cw_snapshot.coordinator.node.targets import container_of, target_of
 from cw_snapshot.coordinator.records.cluster_records import JobRecords
+from cw_snapshot.coordinator.records.job_names import fitted
 from cw_snapshot.coordinator.records.jobs import JobView, check_identity, tree_store
 from cw_snapshot.coordinator.records.presence import is_held
 from cw_snapshot.coordinator.records.standbys import Standby, Standbys, process_key
@@ -46,7 +47,9 @@ class Caller:
         self.settings = stricter(settings, self.environment)
         self.request = request = parse(message, self.environment)
         namespace = self.container.namespace  # it has no dots, so two namespaces never share a job id
-        self.job = check_identity("job id", f"{namespace}.{request.job}" if namespace else request.job)
+        self.job = check_identity(
+            "job id", fitted(f"{namespace}.{request.job}") if namespace else request.job
+        )
         self.records, self.standbys = JobRecords(settings.state_dir), Standbys(settings.state_dir)
         self.alone = request.trees == 1
         self.store = self.records if self.alone else tree_store(settings.state_dir, request.tree)

@@ -105,12 +105,12 @@ def test_a_requeued_job_goes_on_in_a_new_sandbox(engine, node, agent, slurm, run
 def test_remapped_users_are_refused_by_name(engine, node, agent, runtime, why):
     sandbox, log = front(runtime, node.folder, {agent.folder: "/cws"}), node.folder / "job.log"
     log.touch()
-    client = node.spawn("job", *sandbox, "/cws/cw-standby", "--job-id", "job", "--", *COUNT)
+    client = node.spawn("job", *sandbox, "/cws/cw-standby", "--job-id", f"{USER}.job", "--", *COUNT)
     eventually("it counts or ends", lambda: numbers(log.read_text()) or client.poll() is not None)
     if client.poll() is not None:
         assert (client.returncode, why in log.read_text()) == (ExitCode.REFUSED, True), log.read_text()
         return
-    done = engine.run("take", "job")
+    done = engine.run("take", f"{USER}.job")
     assert (done.code, why in done.err) == (ExitCode.REFUSED, True), done.err
     before = len(numbers(log.read_text()))
     eventually("it counts on", lambda: len(numbers(log.read_text())) > before)

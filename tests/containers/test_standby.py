@@ -110,7 +110,7 @@ def test_only_a_clean_container_starts_over(engine, podman):
 
 
 def test_a_job_that_could_never_be_saved_does_not_start(engine, bubblewrap):
-    box = Agent(engine).run(bubblewrap, "llama", COUNT, options=["--uid", "0"])
+    box = Agent(engine).run(bubblewrap, "1000.llama", COUNT, options=["--uid", "0"])
     assert (box.wait(), "remaps uid 1000 to root" in box.logs()) == (3, True)
 
 

@@ -91,9 +91,9 @@ def test_once_or_not_at_all(engine, podman, victim, moments):
 @pytest.mark.parametrize("victim", ["cw-standby", "cw-reaper", "root"])
 def test_no_rank_survives_in_a_sandbox_without_a_pid_namespace(engine, bubblewrap, victim):
     rank = "setsid sh -c 'setsid sleep 999 & echo running; wait'"
-    box = Agent(engine).run(bubblewrap, "llama", ["sh", "-c", f"(setsid sleep 999 &); {rank} & wait"])
+    box = Agent(engine).run(bubblewrap, "1000.llama", ["sh", "-c", f"(setsid sleep 999 &); {rank} & wait"])
     box.await_log("running")
-    record, members = engine.store.running("llama"), tree.find(box.pid).living
+    record, members = engine.store.running("1000.llama"), tree.find(box.pid).living
     os.kill(
         {"cw-standby": box.pid, "cw-reaper": record.init, "root": record.root_pid}[victim], signal.SIGKILL
     )
@@ -104,7 +104,7 @@ def test_no_rank_survives_in_a_sandbox_without_a_pid_namespace(engine, bubblewra
 def test_a_standby_that_is_not_pid_1_saves_and_resumes(engine, bubblewrap):
     agent, counted = Agent(engine), []
     for told, number, status in (("beginning", signal.SIGTERM, 75), ("goes on from", signal.SIGKILL, 137)):
-        box = agent.run(bubblewrap, "llama", COUNT, "--on-signal", "TERM", "--grace", "100s")
+        box = agent.run(bubblewrap, "1000.llama", COUNT, "--on-signal", "TERM", "--grace", "100s")
         box.await_log(told)
         assert counts(box), box.logs()
         os.kill(box.pid, number)

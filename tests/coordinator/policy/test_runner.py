@@ -375,6 +375,19 @@ def test_a_recovery_from_the_caches_makes_nothing_durable(world: World, outcome:
     world.run(test)
 
 
+def test_another_owners_snapshot_is_no_protection(world: World) -> None:
+    world.jobs = [Job("a", 0, 0.0, owner="uid:1")]
+
+    async def test(runner: Runner) -> None:
+        await world.until(lambda: world.begun and runner._memories["a"].story.newest)
+        world.jobs, world.holds = [Job("a", 1, 0.0, owner="uid:2")], {"a"}
+        await world.until(lambda: len(world.begun) == 2)
+        story = runner._memories["a"].story
+        assert (story.owner, story.newest, story.good) == ("uid:2", "", 0)
+
+    world.run(test)
+
+
 def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> None:
     story = Story(failed={"x": 1}, phases={"pause": 1.0})
     case = Ward(tmp_path).case

@@ -196,8 +196,9 @@ def test_looking_after_snapshots(bench: Bench) -> None:
     del bench.ends["verify"]
     assert bench.do(Task.VERIFY, **words) is Outcome.GOOD
     assert bench.ran[-1][:5] == ("verify", "latest:a", "--json", "--sample", "0.05")
+    bench.story.owner = "uid:7"
     assert bench.do(Task.DRILL, **words) is Outcome.GOOD
-    assert bench.ran[-1] == ("drill", "latest:a", "--json", "--for", "3.000000")
+    assert bench.ran[-1] == ("drill", "latest:a@uid:7", "--json", "--for", "3.000000")
     bench.ends["drill"] = refused("no-room-for-drill", 3)
     assert bench.do(Task.DRILL, **words) is Outcome.FAILED
     assert bench.story.failed == {"no-room-for-drill": 1}, "that says nothing about the snapshot"

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.records.jobs import JobNotFoundError, JobStore
+from cw_snapshot.coordinator.records.operation_expiry import to_forget
 from cw_snapshot.coordinator.records.operation_records import (
     JobIsRestoredError,
     OperationNotFoundError,
@@ -20,7 +21,6 @@ from cw_snapshot.coordinator.records.operation_records import (
     operation_of_snapshot,
     standing,
     summary,
-    to_forget,
 )
 from cw_snapshot.coordinator.records.requester import who, who_text
 from cw_snapshot.snapshot.kernel import procfs

@@ -153,10 +153,10 @@ def test_old_records_are_deleted_but_none_of_an_operation_that_runs(tmp_path: Pa
 
     with operation(few, "take", "first", {}, name=name(0)) as first:
         for number in range(1, 5):
-            with operation(few, "take", f"job{number}", {}, name=name(number)):
+            with operation(few, "take", "first", {}, name=name(number)):
                 pass
-    kept = {read_record(folder)["job"] for folder in (tmp_path / "operations").iterdir()}
-    assert kept == {"first", "job3", "job4"}
+    kept = {folder.name for folder in (tmp_path / "operations").iterdir()}
+    assert kept == {name(0), name(3), name(4)}
     with operation(few, "take", "last", {}, name=name(5)):
         pass
     assert not first.folder.exists()

@@ -7,8 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.policy.keeping import keep, newest_good, verdicts
-from cw_snapshot.coordinator.resume.attempts import NotResumedError, StrictlyNotResumedError, resume
+from cw_snapshot.coordinator.policy.keeping import keep, verdicts
+from cw_snapshot.coordinator.resume.attempts import (
+    NotResumedError,
+    StrictlyNotResumedError,
+    newest_good,
+    resume,
+)
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.state import StateDamagedError
 from cw_snapshot.errors import CwError, ExitCode

@@ -1,0 +1,61 @@
+"""Which job ids an owner may claim. All owners share them, so an id says whose it is before its first dot."""
+
+from __future__ import annotations
+
+import hashlib
+import pwd
+import re
+from contextlib import suppress
+
+from cw_snapshot.coordinator.records.owners import of_uid
+from cw_snapshot.errors import CwError, ExitCode
+
+LONGEST_ID = 64
+_HASH_DIGITS = 20
+
+
+class NameNotYoursError(CwError):
+    """All users share the names of jobs and snapshots, so yours must begin with `{prefix}`.
+
+    Fix: give {option} {prefix}{name}
+    """
+
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+def prefixes(uid: int) -> list[str]:
+    """What a user's job ids and snapshot names may begin with, before a dot."""
+    with suppress(KeyError):
+        # With a dot in it, one user's name could begin with another's.
+        if re.fullmatch(r"[A-Za-z][\w-]*", name := pwd.getpwuid(uid).pw_name, re.ASCII):
+            return [name, str(uid)]
+    return [str(uid)]
+
+
+def account_of(job: str) -> str | None:
+    """The user of this machine whose name or uid an id begins with, as an owner."""
+    prefix, dot, _ = job.partition(".")
+    with suppress(KeyError, OverflowError):
+        if dot:
+            return of_uid((pwd.getpwuid(int(prefix)) if prefix.isdigit() else pwd.getpwnam(prefix)).pw_uid)
+    return None
+
+
+def is_named_for(job: str, owner: str) -> bool:
+    """Whether an id begins with this user's or namespace's name."""
+    kind, _, name = owner.partition(":")
+    names = prefixes(int(name)) if kind == "uid" and name.isdigit() else [name]
+    return job.startswith(tuple(f"{one}." for one in names))
+
+
+def is_shared(job: str, one: str, other: str) -> bool:
+    """Whether two owners have the same right to an id, as a user and a namespace of one name do."""
+    return is_named_for(job, one) and is_named_for(job, other)
+
+
+def fitted(name: str) -> str:
+    """A job id for a name that we compose. One that is too long ends in its hash, so it stays distinct."""
+    if len(name) <= LONGEST_ID:
+        return name
+    digest = hashlib.sha256(name.encode()).hexdigest()[:_HASH_DIGITS]
+    return f"{name[: LONGEST_ID - _HASH_DIGITS - 1]}-{digest}"

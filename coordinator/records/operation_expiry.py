@@ -1,0 +1,120 @@
+"""Deleting old operation records, so that no job or user pushes out another job's newest."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import NamedTuple
+
+from cw_snapshot.coordinator.records import operation_records as records
+from cw_snapshot.coordinator.state import StateDamagedError, read_json, write_json
+
+MOST_JOBS = 1000
+"""How many jobs keep their newest records beyond `keep_operations`."""
+_INDEX = "operations-index.json"
+_NAME = re.compile(r"\d{8}T\d{6}Z-[a-z]+-[0-9a-f]{8}(\.\d+)?")
+_BEGINS = timedelta(minutes=1)
+"""A younger folder without a record belongs to an operation that is just starting."""
+
+
+class Entry(NamedTuple):
+    """What decides whether the record of an operation that has ended is kept."""
+
+    owner: str
+    """Empty for a node's part of an operation."""
+    job: str
+    made_snapshot: bool
+    written: int
+    """In nanoseconds since 1970. It orders the records of one second."""
+
+
+def newest_of_jobs(entries: Mapping[str, Entry], most_jobs: int = MOST_JOBS) -> set[str]:
+    """Each job's newest record, and that of its newest snapshot, which `recover` reads.
+
+    With too many jobs, the owner who has most of them loses the oldest.
+    """
+    jobs: dict[tuple[str, str], list[str]] = {}
+    for name in sorted(entries, key=lambda name: (_time(name), entries[name].written), reverse=True):
+        entry = entries[name]
+        kept = jobs.setdefault((entry.owner, entry.job), [name])
+        if entry.made_snapshot and not entries[kept[-1]].made_snapshot:
+            kept.append(name)
+    counted, rank = Counter[str](), {}
+    for job in jobs:
+        counted[job[0]] += 1
+        rank[job] = counted[job[0]]
+    return {name for job in sorted(jobs, key=rank.__getitem__)[:most_jobs] for name in jobs[job]}
+
+
+def to_forget(
+    names: Sequence[str],
+    now: datetime,
+    most: int,
+    longest: timedelta,
+    keep: Callable[[str], bool],
+    newest: Collection[str] = (),
+) -> list[str]:
+    """Which records are deleted: all but the newest `most`, and those older than `longest`.
+
+    :param names: the names of all records; names of any other form are ignored.
+    :param keep: says whether to keep a record that would otherwise be deleted.
+    :param newest: records that go only by their age.
+    """
+    ours = sorted(name for name in names if _NAME.fullmatch(name))
+    oldest = f"{now.astimezone(UTC) - longest:%Y%m%dT%H%M%SZ}"
+    surplus = set(ours[: max(0, len(ours) - most)]).difference(newest)
+    return [name for name in ours if (name in surplus or _time(name) < oldest) and not keep(name)]
+
+
+def forget_old(state_dir: Path, most: int, longest: timedelta) -> None:
+    """Delete old records; never that of a running operation. Best effort."""
+    folder = records.folder_of(state_dir)
+
+    def runs(name: str) -> bool:
+        record = records.read_record(folder / name)
+        if record:
+            return records.standing(record) in (records.RUNNING, records.ELSEWHERE)
+        try:
+            return time.time() - (folder / name).stat().st_mtime < _BEGINS.total_seconds()
+        except OSError:
+            return False
+
+    with suppress(OSError):
+        names = [path.name for path in folder.iterdir()]
+        newest = newest_of_jobs(_entries(state_dir, names)) if len(names) > most else ()
+        for name in to_forget(names, datetime.now(UTC), most, longest, runs, newest):
+            shutil.rmtree(folder / name, ignore_errors=True)
+
+
+def _time(name: str) -> str:
+    return name.partition("-")[0]
+
+
+def _entries(state_dir: Path, names: Sequence[str]) -> dict[str, Entry]:
+    """An index spares reading each record more than once. Its entries never change, so it needs no lock,
+    and whatever it lacks is read again."""
+    known: dict[str, Entry] = {}
+    with suppress(StateDamagedError, AttributeError, TypeError, ValueError):
+        rows = read_json(state_dir / _INDEX).items()
+        known = {name: Entry(str(who), str(job), bool(made), int(at)) for name, (who, job, made, at) in rows}
+    entries = {name: entry for name in names if (entry := known.get(name) or _entry(state_dir, name))}
+    if entries != known:
+        with suppress(OSError):  # a full disk must not keep us from making room
+            write_json(state_dir / _INDEX, entries, durable=False)
+    return entries
+
+
+def _entry(state_dir: Path, name: str) -> Entry | None:
+    folder = records.folder_of(state_dir) / name
+    with suppress(OSError, KeyError, TypeError, AttributeError):  # just starting, deleted or damaged
+        record = records.read_record(folder)
+        if records.standing(record) not in (records.RUNNING, records.ELSEWHERE):
+            made = record["kind"] == "take" and bool(records.snapshot_of(folder, record))
+            return Entry(str(record.get("owner", "")), str(record["job"]), made, folder.stat().st_mtime_ns)
+    return None
