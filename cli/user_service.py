@@ -90,7 +90,7 @@ def _admit(peer: local_socket.Peer, request: Request, settings: Settings) -> Non
     if command in ("run", "restore", "logs"):  # a log is as large as its job likes
         confines.join_cgroups(peer)
     folder = os.open(f"/proc/{peer.pid}/cwd", os.O_PATH) if command == "run" else -1
-    acting.surroundings = acting.Surroundings(peer.pid, folder, request.environment, confines.limits_of(peer))
+    acting.surroundings = confines.surroundings_of(peer, folder, request.environment)
 
 
 def _run(asked: tuple[local_socket.Peer, Request] | Exception, settings: Settings, results: int) -> int:

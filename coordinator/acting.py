@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tuning.inherited import Inherited
 
 SOCKET = "socket"
 """The way in of ordinary users."""
@@ -21,8 +24,9 @@ class Surroundings:
     folder: int
     """Descriptor of the working directory."""
     environment: Mapping[str, str]
-    limit: Callable[[], None]
-    """Gives the calling process the user's limits."""
+    inherited: Inherited
+    gid: int
+    groups: tuple[int, ...]
 
 
 surroundings: Surroundings | None = None

@@ -24,6 +24,7 @@
  */
 #define _GNU_SOURCE
 #include "init_container.h"
+#include "init_identity.h"
 #include "init_options.h"
 #include "io_uring_filter.h"
 #include "others.h"
@@ -31,7 +32,6 @@
 
 #include <errno.h>
 #include <fcntl.h>
-#include <grp.h>
 #include <poll.h>
 #include <sched.h>
 #include <signal.h>
@@ -141,6 +141,9 @@ static _Noreturn void become_command(const struct options *o, int report)
 	for (int fd = 0; fd < 3; fd++)
 		if (o->stdio[fd] >= 0 && dup2(o->stdio[fd], fd) < 0 && (what = "stdio"))
 			goto failed;
+	if (cw_own_keyring(o) && (what = "keyring"))
+		goto failed;
+	cw_inherit_command(o);
 	if (o->restore) {
 		/* An agent's worker ignores it. criu ends its helper for cgroups with it, and would wait for ever
 		 * (criu/cgroup.c, stop_cgroupd). */
@@ -155,8 +158,7 @@ static _Noreturn void become_command(const struct options *o, int report)
 		 * of the job keep working. */
 		if (!o->allow_io_uring && cw_deny_io_uring() && (what = "seccomp"))
 			goto failed;
-		if (o->set_user && (setgroups(o->groups, o->group) || setresgid(o->gid, o->gid, o->gid) ||
-				    setresuid(o->uid, o->uid, o->uid)) && (what = "setuid"))
+		if (o->set_user && cw_become_user(o) && (what = "setuid"))
 			goto failed;
 		if (o->set_user)
 			unwrap_environment();
@@ -334,6 +336,7 @@ int main(int argc, char **argv)
 {
 	struct options o = cw_init_options(argc, argv);
 
+	cw_inherit_shared(&o);
 	if (o.mounts >= 0 && cw_container_join(&o))
 		give_up(&o, "the container's namespaces");
 	if (unshare(CLONE_NEWPID | CLONE_NEWNS | (o.mounts < 0 ? CLONE_NEWIPC : 0)))

@@ -90,6 +90,7 @@ struct options cw_init_options(int argc, char **argv)
 		{ "mounts", required_argument, NULL, 'm' }, { "join", required_argument, NULL, 'j' },
 		{ "stdio", required_argument, NULL, 'S' }, { "placeholder", required_argument, NULL, 'p' },
 		{ "tether", required_argument, NULL, 't' },
+		{ "inherit", required_argument, NULL, 'I' }, { "owner", required_argument, NULL, 'O' },
 		{ NULL, 0, NULL, 0 },
 	};
 	struct options o = { .status_dir = -1, .running = -1, .ready = -1, .until = -1,
@@ -113,6 +114,8 @@ struct options cw_init_options(int argc, char **argv)
 		case 'u': o.uid = (uid_t)number(optarg, "--uid"); o.set_user = 1; break;
 		case 'g': o.gid = (gid_t)number(optarg, "--gid"); break;
 		case 'G': parse_groups(&o, optarg); break;
+		case 'I': if (o.inherits < MAX_INHERITS) o.inherit[o.inherits++] = optarg; break;
+		case 'O': o.owner = (uid_t)number(optarg, "--owner"); break;
 		case 'l': o.last_pid = (int)number(optarg, "--last-pid"); break;
 		case 'R': o.root = (pid_t)number(optarg, "--root"); break;
 		case 'U': until = (pid_t)number(optarg, "--until"); break;

@@ -7,6 +7,7 @@
 
 #define MAX_GROUPS 1024
 #define MAX_SPACES 8
+#define MAX_INHERITS 32
 
 struct options {
 	int restore;
@@ -23,6 +24,9 @@ struct options {
 	gid_t gid;
 	gid_t group[MAX_GROUPS];
 	size_t groups;
+	char *inherit[MAX_INHERITS]; /* NAME=N,N,... (init_identity.h) */
+	size_t inherits;
+	uid_t owner;  /* restore: who gets the session keyring */
 	int last_pid; /* restore: pids at and below are left free for the restored tasks */
 	pid_t root;   /* restore: pid of the job root, from the images */
 	int until;    /* pidfd of the process whose exit kills the job, or -1 */

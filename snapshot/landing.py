@@ -31,6 +31,7 @@ from cw_snapshot.snapshot.network.spaces import network_at
 from cw_snapshot.snapshot.placeholder import Placeholder
 from cw_snapshot.snapshot.preflight import container_findings, label_findings, volume_findings
 from cw_snapshot.snapshot.runtimes import finding
+from cw_snapshot.snapshot.tuning import inherited
 
 _JOINED = ("ipc", "uts", "net", "cgroup", "pid")
 _PIDFD_GETFD = 438
@@ -224,6 +225,8 @@ class ContainerLanding(Landing):
         if isinstance(self.root, ContainerRoot) and self.root.user:  # criu_cow_c/as_user.c
             uid, gid, groups = self.root.user
             options["environment"] |= {"CW_AS_USER": " ".join(map(str, (uid, gid, *groups)))}
+        with self._step("inspecting it"):
+            options |= {"owner": self._rights.uid, "inherited": inherited.of_process(self._into.pid)}
         with self._descriptors() as given:
             started = launch.start_restorer(criu, folder, **options, container=given)
         try:

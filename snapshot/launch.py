@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import fcntl
-import grp
 import os
 import pwd
 import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -24,6 +23,7 @@ from cw_snapshot.snapshot.criu.session import CriuSession, RestoringCriuDiedErro
 from cw_snapshot.snapshot.kernel import procfs, tree, trusted_paths
 from cw_snapshot.snapshot.kernel.architecture import ARM
 from cw_snapshot.snapshot.native import adoption_library, inside_library, orphans_library, program
+from cw_snapshot.snapshot.tuning.inherited import Inherited
 
 OFFERED_STDIO = 100
 """Descriptors 100-102 of a restorer are stdin, stdout and stderr for criu's inherit_fd."""
@@ -87,7 +87,7 @@ def find_user(name: str) -> User:
         entry = pwd.getpwuid(int(name)) if name.isascii() and name.isdigit() else pwd.getpwnam(name)
     except (KeyError, ValueError, OverflowError) as error:
         raise UnknownUserError(name=name) from error
-    groups = {entry.pw_gid, *(g.gr_gid for g in grp.getgrall() if entry.pw_name in g.gr_mem)}
+    groups = set(os.getgrouplist(entry.pw_name, entry.pw_gid))  # SSSD and LDAP list no groups for getgrall
     return User(
         entry.pw_name, entry.pw_uid, entry.pw_gid, tuple(sorted(groups)), entry.pw_dir, entry.pw_shell
     )
@@ -148,7 +148,8 @@ def launch_job(
     user: User | None = None,
     allow_io_uring: bool = False,
     until: int | None = None,
-    confine: Callable[[], None] | None = None,
+    inherited: Inherited | None = None,
+    untrusted: bool = False,
 ) -> Launched:
     """Start a job's tree.
 
@@ -157,18 +158,21 @@ def launch_job(
     :param status: file that cw-init writes when the job has ended.
     :param stdin: the file that is our own stdin: the job opens it, too. With None the job has no input.
     :param until: the job is killed when the process with this pid exits.
-    :param confine: for a job that an ordinary user starts: runs before cw-init. That runs as root, so it
-        then gets the environment under other names, and passes it on once the job has become `user`.
+    :param inherited: what the job gets in place of our own limits, priorities and the like.
+    :param untrusted: an ordinary user chose the environment. cw-init runs as root, so it gets the variables
+        under other names, and passes them on once the job has become `user`.
     """
     options = [*_outputs(command[0], status, log), *_until(until)]
     if user is not None:
         options += [f"--uid={user.uid}", f"--gid={user.gid}", f"--groups={','.join(map(str, user.groups))}"]
     if allow_io_uring:
         options.append("--allow-io-uring")
-    if confine is not None:
+    if inherited:
+        options += inherited.options()
+    if untrusted:
         assert user is not None
         wrapped = {k if k == "PATH" else f"CW_SNAPSHOT_FOR_JOB_{k}": v for k, v in environment.items()}
-        return _start("run", options, command, env=wrapped, cwd=folder, preexec_fn=confine)
+        return _start("run", options, command, env=wrapped, cwd=folder)
     if stdin is None:
         return _start("run", options, command, env=dict(environment), cwd=folder)
     return _start("run", [*options, f"--stdin={stdin}"], command, env=dict(environment), cwd=folder, stdin=0)
@@ -185,6 +189,8 @@ def start_restorer(
     until: int | None = None,
     steps: int | None = None,
     container: Mapping[str, Sequence[int]] | None = None,
+    owner: int = 0,
+    inherited: Inherited | None = None,
 ) -> tuple[Launched, CriuSession, int]:
     """Start a cw-init whose command is criu, which waits for the request to restore a tree as its sibling.
 
@@ -193,10 +199,16 @@ def start_restorer(
     :param until: as in :func:`launch_job`.
     :param steps: descriptor of the table by which the tasks adopt memory.
     :param container: descriptors of the container to restore into, by cw-init's options.
+    :param owner: the uid that gets the tree's new session keyring.
+    :param inherited: as in :func:`launch_job`.
     :returns: last of the three, criu's descriptor of `folder`.
     """
     root = images.tasks(folder)[0].ns_pid
     options = [*_outputs("The job", status, log), f"--root={root}", f"--last-pid={last_pid}", *_until(until)]
+    if owner:
+        options.append(f"--owner={owner}")
+    if inherited:
+        options += inherited.for_restore().options()
     told = {**_CRIU_ENVIRONMENT, **environment}
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     opened, fds = ExitStack(), []

@@ -63,6 +63,7 @@ from cw_snapshot.snapshot.restore_errors import RestoreRefusedError as RestoreRe
 from cw_snapshot.snapshot.restore_errors import refuse as _refuse
 from cw_snapshot.snapshot.restored_files import RestoredFiles
 from cw_snapshot.snapshot.tcp import resets
+from cw_snapshot.snapshot.tuning.inherited import PLAIN, Inherited
 from cw_snapshot.snapshot.tuning.restore import PlacingSink, RestoredTuning
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
@@ -84,6 +85,7 @@ class NodeRestore:
     :param into: the new container, for a tree that ran in one.
     :param builds: where agents register their standby folders.
     :param caller: the process whose CPUs the job gets, if not ours.
+    :param inherited: what the job gets where its snapshot says nothing; None for ours.
     :param table: the nftables table that locks the sockets, if it must outlive criu.
 
     `name`, `log`, `status` and `limits` may be left out for a plan only.
@@ -109,12 +111,13 @@ class NodeRestore:
         into: Placeholder | None = None,
         builds: Path | None = None,
         caller: int = 0,
+        inherited: Inherited | None = PLAIN,
     ) -> None:
         self._builds, self._giver = builds, into.pid if into else caller
         self._landing = landing_of(metadata, into)
         self._old = OldLibraries(status.parent)
         self._table = table
-        self._until = until
+        self._until, self._inherited = until, inherited
         self._user = user
         self._trust = trust
         self._describe(metadata)
@@ -234,6 +237,8 @@ class NodeRestore:
             status=self._status,
             last_pid=floor(skeleton.used_pids(self.images), procfs.pid_max()),
             until=self._until,
+            owner=self.owner,
+            inherited=self._inherited,
             steps=self._staging.table.fd if self._staging else None,
         )
         self._guard.root(self.launched.init)

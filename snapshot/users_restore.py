@@ -11,7 +11,7 @@ import os
 import pwd
 import stat
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -45,14 +45,22 @@ class RestoreNeedsRootError(CwError):
     exit_code = ExitCode.NOT_PERMITTED
 
 
-def restorer_for(uid: int | None, metadata: Mapping[str, Any]) -> type[NodeRestore]:
-    """Choose the restorer for a tree that this ordinary user asks for; None for root."""
+def restorer_for(
+    uid: int | None, metadata: Mapping[str, Any], groups: Collection[int] = ()
+) -> type[NodeRestore]:
+    """Choose the restorer for a tree that this ordinary user asks for; None for root.
+
+    :param groups: those that the user's command has.
+    """
     usual = restorer(metadata)
-    return usual if uid is None else type("UsersRestore", (_UsersRestore, usual), {"uid": uid})
+    return (
+        usual if uid is None else type("UsersRestore", (_UsersRestore, usual), {"uid": uid, "groups": groups})
+    )
 
 
 class _UsersRestore(NodeRestore):
     uid: int
+    groups: Collection[int]
 
     @property
     def owner(self) -> int:
@@ -64,7 +72,7 @@ class _UsersRestore(NodeRestore):
 
     def prepare(self, pour: PourFile, tag: str) -> None:
         self._close_sinks()
-        found = {*_of_tasks(self.images, self.uid), *_of_files(self.images, self.uid)}
+        found = {*_of_tasks(self.images, self.uid, self.groups), *_of_files(self.images, self.uid)}
         with suppress(FileNotFoundError):
             if (log := look(self._output)).st_uid != self.uid and (log.st_uid or log.st_size):
                 found.add(f"{self._output} is the log of another job now")
@@ -89,20 +97,20 @@ class _UsersRestore(NodeRestore):
                     made.path.chmod(mode & 0o777)
 
 
-def _of_tasks(folder: Path, uid: int) -> Iterator[str]:
+def _of_tasks(folder: Path, uid: int, held: Collection[int]) -> Iterator[str]:
     """An old snapshot must not bring back a group that its owner has left."""
     try:
         user = pwd.getpwuid(uid)
     except KeyError:
         yield f"uid {uid} has no account on this node"
         return
-    groups = set(os.getgrouplist(user.pw_name, user.pw_gid))
+    groups = {*held, *os.getgrouplist(user.pw_name, user.pw_gid)}
     for path in folder.glob("core-*.img"):
         for core in images.load(path, "core", "core_entry"):
             if core.HasField("thread_core"):
                 creds = core.thread_core.creds
                 for gid in {creds.gid, creds.egid, creds.sgid, creds.fsgid, *creds.groups} - groups:
-                    yield f"a process is in group {gid}, and {user.pw_name} is not"
+                    yield f"a process is in group {gid}, and {user.pw_name} is not (after `sg`, use it again)"
 
 
 def _remaps(folder: Path) -> dict[int, Any]:

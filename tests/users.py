@@ -11,6 +11,12 @@ from typing import Any
 from tests.engine import COMMAND, Done, Engine
 
 PYTHON = "/usr/bin/python3"
+PROBE = (PYTHON, "-c", (Path(__file__).parent / "jobs" / "attributes.py").read_text())
+
+
+def with_odd_values(role: str) -> tuple[str, ...]:
+    """In front of the `agent` or the `caller`: a keyring, limits, priorities and the like of its own."""
+    return (*PROBE, role)
 
 
 def becoming(user: str) -> list[str]:
@@ -27,11 +33,11 @@ def trail(state: Path) -> list[Any]:
 class Users:
     """The agent ends with the engine."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, around: tuple[str, ...] = ()) -> None:
         self.engine, self.socket = engine, engine.folder / "run" / "agent.sock"
         engine.environment |= {"CW_SNAPSHOT_SOCKET": str(self.socket), "CW_SNAPSHOT_MAX_PAUSE": "60s"}
         self.agent = engine.other_process(
-            [COMMAND, "agent", "--user-socket", self.socket],
+            [*around, COMMAND, "agent", "--user-socket", self.socket],
             env=engine.environment | {"ONLY_FOR_THE_AGENT": "1"},
             stdout=subprocess.PIPE,
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -13,6 +14,7 @@ from cw_snapshot.coordinator.allocation import allocation_end, labels_here
 from cw_snapshot.coordinator.lead import leases, start_survey
 from cw_snapshot.coordinator.lead.cluster import CALL, Cluster, NodeUnreachableError, answers_of, ask_all
 from cw_snapshot.coordinator.lead.move_verdict import MoveUndecidedError, located
+from cw_snapshot.coordinator.limits import callers_limits
 from cw_snapshot.coordinator.node.job_secrets import with_net_key, without_store_keys
 from cw_snapshot.coordinator.node.start import StartRequest, is_torchrun, job_environment
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -21,6 +23,7 @@ from cw_snapshot.coordinator.records.jobs import now_text
 from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots
+from cw_snapshot.snapshot.tuning import inherited
 
 _INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
 """gloo, NCCL and TensorPipe select a network interface by these variables."""
@@ -310,6 +313,9 @@ def start(
                 labels=labels_here(request.labels, environment),
                 ends=allocation_end(environment),
             )
+            if request.user:
+                with callers_limits():
+                    request = replace(request, inherited=inherited.of_process(os.getpid()))
             master = chosen[nodes[0]][1][0]
             wanted = {
                 node: _start_request(request, record, tree, master, chosen[node][0], environment)
@@ -359,4 +365,5 @@ def _start_request(
         nproc_per_node=request.nproc_per_node or 0,
         node_rank=rank,
         nnodes=len(record.nodes),
+        inherited=request.inherited.to_wire() if request.inherited else "",
     )

@@ -52,6 +52,7 @@ from cw_snapshot.coordinator.state import NotPermittedError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network import old_addresses, spaces
+from cw_snapshot.snapshot.tuning.inherited import Inherited
 
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
 _OWN = re.compile("_(AUDIT_|STRICT_START|TRUSTED_OWNERS)")
@@ -173,6 +174,7 @@ class Agent:
             user=request.user or None,
             allow_io_uring=request.allow_io_uring,
             folder=Path(request.folder),
+            inherited=Inherited.from_wire(request.inherited),
         )
         self.forget_old_addresses()
         place = Place(request.node_rank, request.nnodes, request.incarnation)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import os
-import resource
-from collections.abc import Callable
+from collections.abc import Mapping
 from pathlib import Path
 
+from cw_snapshot.coordinator.acting import Surroundings
 from cw_snapshot.coordinator.allocation import step_daemon
 from cw_snapshot.coordinator.node.local_socket import Peer
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.tuning import inherited
 
 
 class CallerRefusedError(CwError):
@@ -77,20 +78,8 @@ def join_cgroups(peer: Peer) -> None:
         raise CallerRefusedError(why="is in a control group that the agent can't enter")
 
 
-def limits_of(peer: Peer) -> Callable[[], None]:
-    """A function that gives a new process the caller's resource limits, umask, CPUs and niceness."""
-    # In the order of their numbers; prlimit(2) would need CAP_SYS_RESOURCE.
-    rows = [line[26:].split()[:2] for line in Path(f"/proc/{peer.pid}/limits").read_text().splitlines()[1:]]
-    limits = [[resource.RLIM_INFINITY if word == "unlimited" else int(word) for word in row] for row in rows]
-    mask, cpus = int(procfs.status(peer.pid)["Umask"], 8), os.sched_getaffinity(peer.pid)
-    nice = os.getpriority(os.PRIO_PROCESS, peer.pid)
+def surroundings_of(peer: Peer, folder: int, environment: Mapping[str, str]) -> Surroundings:
+    """What a job takes from this caller."""
+    found = inherited.of_process(peer.pid)
     peer.confirm()
-
-    def apply() -> None:
-        os.umask(mask)
-        os.sched_setaffinity(0, cpus)
-        os.setpriority(os.PRIO_PROCESS, 0, nice)
-        for kind, (soft, hard) in enumerate(limits):
-            resource.setrlimit(kind, (soft, hard))
-
-    return apply
+    return Surroundings(peer.pid, folder, environment, found, peer.gid, peer.groups)

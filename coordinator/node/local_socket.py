@@ -31,6 +31,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs, trusted_paths
 
 _UCRED = struct.Struct("iII")
+_SO_PEERGROUPS = 59
 _SO_PEERPIDFD = 77
 """Since Linux 6.5."""
 _SIOCGSKNS = 0x894C
@@ -63,6 +64,7 @@ class Peer:
     starttime: int
     uid: int
     gid: int
+    groups: tuple[int, ...]
 
     def confirm(self) -> None:
         """Call this after reading from /proc/PID, to be sure that it was this process's.
@@ -85,13 +87,22 @@ def peer_of(connection: socket.socket) -> Peer:
     """:raises UnknownPeerError: the process that connected is gone or out of sight."""
     pid, uid, gid = credentials(connection)
     try:
-        peer = Peer(pid, procfs.read_stat(pid).starttime, uid, gid)
+        peer = Peer(pid, procfs.read_stat(pid).starttime, uid, gid, _groups(connection))
         if not _still_has_pid(connection, pid):
             raise UnknownPeerError()
     except (OSError, procfs.ProcessGoneError) as error:
         raise UnknownPeerError(evidence=[f"pid {pid}: {error}"]) from error
     peer.confirm()
     return peer
+
+
+def _groups(connection: socket.socket) -> tuple[int, ...]:
+    """By ctypes, because Python's getsockopt has room for only 256."""
+    groups = (ctypes.c_uint32 * os.sysconf("SC_NGROUPS_MAX"))()
+    size, ask = ctypes.c_uint32(ctypes.sizeof(groups)), ctypes.CDLL(None, use_errno=True).getsockopt
+    if ask(connection.fileno(), socket.SOL_SOCKET, _SO_PEERGROUPS, groups, ctypes.byref(size)):
+        raise OSError(ctypes.get_errno(), "SO_PEERGROUPS")
+    return tuple(groups[: size.value // ctypes.sizeof(ctypes.c_uint32)])
 
 
 def _still_has_pid(connection: socket.socket, pid: int) -> bool:

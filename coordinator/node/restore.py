@@ -49,6 +49,7 @@ from cw_snapshot.snapshot.preflight.volume_findings import UNUSED
 from cw_snapshot.snapshot.privileges import uids_of
 from cw_snapshot.snapshot.restore import NodeRestore
 from cw_snapshot.snapshot.tcp import resets
+from cw_snapshot.snapshot.tuning.inherited import PLAIN
 from cw_snapshot.snapshot.users_restore import restorer_for
 from cw_snapshot.storage.head_start import HeadStart
 from cw_snapshot.storage.reader import TreeReader
@@ -141,7 +142,9 @@ class RestoreWork(Work):
             self._own = own
         self._log = log
         connections = sum(name.startswith("image/tcp-stream-") for name in reader.streams)
-        node = restorer_for(acting.ordinary_user(), reader.metadata)(
+        around = acting.surroundings
+        groups = (around.gid, *around.groups) if around else ()
+        node = restorer_for(acting.ordinary_user(), reader.metadata, groups)(
             reader.metadata,
             criu=find_criu(),
             name=self._place.name,
@@ -156,7 +159,8 @@ class RestoreWork(Work):
             user=self._record.get("user"),
             trust=order.trust or start_check.is_trusted_with_root(order, self._settings),
             number=order.tree,
-            caller=acting.surroundings.pid if acting.surroundings else 0,
+            caller=around.pid if around else 0,
+            inherited=around.inherited if around else PLAIN if acting.caller else None,
             addresses=AddressMap(new.own, new.peers, new.endpoints) if new else None,
         )
         self._node, self._reader = node, reader

@@ -6,7 +6,7 @@ import hashlib
 import os
 import socket
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from itertools import pairwise
 from pathlib import Path
@@ -28,6 +28,7 @@ from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots,
 from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.launch import User, end_tree, find_user, launch_job
 from cw_snapshot.snapshot.native import program
+from cw_snapshot.snapshot.tuning.inherited import Inherited
 
 _FIRST_PORT = 20000
 _PORTS = 10000
@@ -57,6 +58,8 @@ class StartRequest:
     """What the command has found about the job as a whole. Its nodes add theirs."""
     strict: bool = False
     """The setting `strict_start`."""
+    inherited: Inherited | None = None
+    """What an agent gives the job in place of its own limits, priorities and the like."""
 
 
 def is_torchrun(command: Sequence[str]) -> bool:
@@ -166,6 +169,8 @@ def start_tree(
         environment = with_libraries(environment)
     user = None if request.user is None else find_user(request.user)
     around = acting.surroundings
+    if around and user:
+        user = replace(user, gid=around.gid, groups=around.groups)
     # By descriptor: root must not walk a path for a user who can change where it leads.
     folder = Path(f"/proc/self/fd/{around.folder}") if around else request.folder.absolute()
     with exclusive(store.lock_path(request.job), request.job):
@@ -182,7 +187,8 @@ def start_tree(
                 user=user,
                 allow_io_uring=request.allow_io_uring,
                 until=step_daemon(),
-                confine=around.limit if around else None,
+                inherited=around.inherited if around else request.inherited,
+                untrusted=around is not None,
             )
         try:
             record = new_record(

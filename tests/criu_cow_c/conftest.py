@@ -67,6 +67,7 @@ def programs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         "cw-init",
         folder,
         "init.c",
+        "init_identity.c",
         "init_options.c",
         "init_container.c",
         "fresh_proc.c",

@@ -48,7 +48,7 @@ class Interface(_message.Message):
     def __init__(self, name: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StartRequest(_message.Message):
-    __slots__ = ("job", "command", "environment", "folder", "user", "labels", "allow_io_uring", "incarnation", "nproc_per_node", "node_rank", "nnodes")
+    __slots__ = ("job", "command", "environment", "folder", "user", "labels", "allow_io_uring", "incarnation", "nproc_per_node", "node_rank", "nnodes", "inherited")
     class EnvironmentEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -74,6 +74,7 @@ class StartRequest(_message.Message):
     NPROC_PER_NODE_FIELD_NUMBER: _ClassVar[int]
     NODE_RANK_FIELD_NUMBER: _ClassVar[int]
     NNODES_FIELD_NUMBER: _ClassVar[int]
+    INHERITED_FIELD_NUMBER: _ClassVar[int]
     job: str
     command: _containers.RepeatedScalarFieldContainer[str]
     environment: _containers.ScalarMap[str, str]
@@ -85,7 +86,8 @@ class StartRequest(_message.Message):
     nproc_per_node: int
     node_rank: int
     nnodes: int
-    def __init__(self, job: _Optional[str] = ..., command: _Optional[_Iterable[str]] = ..., environment: _Optional[_Mapping[str, str]] = ..., folder: _Optional[str] = ..., user: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., allow_io_uring: bool = ..., incarnation: _Optional[int] = ..., nproc_per_node: _Optional[int] = ..., node_rank: _Optional[int] = ..., nnodes: _Optional[int] = ...) -> None: ...
+    inherited: str
+    def __init__(self, job: _Optional[str] = ..., command: _Optional[_Iterable[str]] = ..., environment: _Optional[_Mapping[str, str]] = ..., folder: _Optional[str] = ..., user: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., allow_io_uring: bool = ..., incarnation: _Optional[int] = ..., nproc_per_node: _Optional[int] = ..., node_rank: _Optional[int] = ..., nnodes: _Optional[int] = ..., inherited: _Optional[str] = ...) -> None: ...
 
 class JobQuery(_message.Message):
     __slots__ = ("job", "tree")

@@ -1,0 +1,117 @@
+"""What a child inherits from a process, besides ids, environment and descriptors.
+
+A job that an agent starts is the agent's descendant, but must get these from whoever asked for it. cw-init
+sets them (criu_cow_c/init_identity.c).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import signal
+from contextlib import suppress
+from dataclasses import asdict, dataclass, fields, replace
+from typing import Any
+
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.architecture import call_number
+from cw_snapshot.snapshot.tuning import policies
+
+_NO_LOGIN = 0xFFFFFFFF
+_WORD = 64
+_LIMIT_COLUMN = 26
+"""Where the numbers begin in /proc/PID/limits (fs/proc/base.c, proc_pid_limits)."""
+_SET_BY_US = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT, signal.SIGTERM, signal.SIGCHLD)
+"""The caller is our own command, and what it does about these says nothing about its user's wishes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Inherited:
+    """The defaults are those of a process that nobody has changed. None and () leave the starter's value."""
+
+    oom_score_adj: int = 0
+    coredump_filter: int = 0x33
+    io_priority: int = 0
+    timer_slack: int = 50_000
+    loginuid: int = _NO_LOGIN
+    personality: int = 0
+    ignored_signals: int = 0
+    """A mask, as SigIgn in /proc/PID/status."""
+    limits: tuple[int, ...] = ()
+    """Soft and hard in turn, by resource number; -1 is unlimited."""
+    scheduler: tuple[int, ...] = ()
+    """Policy and priority."""
+    nice: int | None = None
+    umask: int | None = None
+    thp_disabled: int | None = None
+    bounding_set: int | None = None
+    cpus: tuple[int, ...] = ()
+    """A mask in words of 64 bits."""
+    numa: tuple[int, ...] = ()
+    """A policy's mode, and then such a mask of its nodes."""
+
+    def options(self) -> list[str]:
+        """For cw-init."""
+        return [
+            f"--inherit={name}={value if isinstance(value, int) else ','.join(map(str, value))}"
+            for name, value in asdict(self).items()
+            if value not in (None, ())
+        ]
+
+    def for_restore(self) -> Inherited:
+        """Only what criu leaves to inheritance. It skips a score of 0 and an unset login uid
+        (criu/cr-restore.c, prepare_proc_misc), and may be unable to replace a login uid that is set. It
+        runs as root, so it does not get the caller's personality."""
+        return Inherited(
+            self.oom_score_adj, self.coredump_filter, self.io_priority, self.timer_slack, numa=self.numa
+        )
+
+    def to_wire(self) -> str:
+        """For another machine, which has other CPUs and NUMA nodes."""
+        return json.dumps(asdict(replace(self, cpus=(), numa=())))
+
+    @classmethod
+    def from_wire(cls, text: str) -> Inherited:
+        """The defaults for an empty text. Names of later releases are left out."""
+        told, known = json.loads(text or "{}"), {field.name for field in fields(cls)}
+        values: dict[str, Any] = {k: tuple(v) if isinstance(v, list) else v for k, v in told.items()}
+        return cls(**{name: values[name] for name in known & values.keys()})
+
+
+PLAIN = Inherited()
+
+
+def of_process(pid: int) -> Inherited:
+    """:raises ProcessGoneError, OSError: it has exited."""
+    status, base = procfs.status(pid), procfs.PROC / str(pid)
+
+    def number(name: str, radix: int, otherwise: int) -> int:
+        with suppress(FileNotFoundError, PermissionError, ValueError):  # the kernel or our rights lack it
+            return int((base / name).read_text(), radix)
+        return otherwise
+
+    # prlimit(2) would need CAP_SYS_RESOURCE.
+    rows = [line[_LIMIT_COLUMN:].split()[:2] for line in (base / "limits").read_text().splitlines()[1:]]
+    cpus = sum(1 << cpu for cpu in os.sched_getaffinity(pid))
+    numa: tuple[int, ...] = ()
+    with suppress(OSError):  # the kernel has no NUMA
+        if policy := policies.of_first_mapping(pid):
+            numa = (policy.mode, *policies.mask(policy))
+    return Inherited(
+        oom_score_adj=number("oom_score_adj", 10, PLAIN.oom_score_adj),
+        coredump_filter=number("coredump_filter", 16, PLAIN.coredump_filter),
+        io_priority=max(0, ctypes.CDLL(None).syscall(call_number("ioprio_get"), 1, pid)),
+        timer_slack=number("timerslack_ns", 10, 0) or PLAIN.timer_slack,
+        loginuid=number("loginuid", 10, _NO_LOGIN),
+        ignored_signals=int(status["SigIgn"], 16) & ~sum(1 << one - 1 for one in _SET_BY_US),
+        limits=tuple(-1 if word == "unlimited" else int(word) for row in rows for word in row),
+        scheduler=(os.sched_getscheduler(pid), os.sched_getparam(pid).sched_priority),
+        nice=os.getpriority(os.PRIO_PROCESS, pid),
+        umask=int(status["Umask"], 8),
+        personality=number("personality", 16, 0),
+        thp_disabled=int(status.get("THP_enabled") == "0"),
+        bounding_set=int(status["CapBnd"], 16),
+        cpus=tuple(cpus >> at & (1 << _WORD) - 1 for at in range(0, cpus.bit_length(), _WORD)),
+        numa=numa,
+    )
