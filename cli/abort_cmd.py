@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.abort import abort, ended_in
 from cw_snapshot.coordinator.records.operation_records import find_operation
 from cw_snapshot.errors import ExitCode
@@ -33,7 +34,8 @@ def abort_command(context: Context, operation: str) -> None:
     """
     context.store()
     folder = find_operation(context.settings.state_dir, operation)
-    record = abort(folder)
+    with audit.action(context.settings, "abort", operation=folder.name):
+        record = abort(folder)
     document = {
         "operation": folder.name,
         **{key: record.get(key) for key in ("kind", "job", "outcome", "exit_code", "phase", "message")},

@@ -8,6 +8,7 @@ import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
 from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.state import exclusive
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot import gpu_rescue
@@ -43,7 +44,8 @@ def gpu_back_command(context: Context, pid: int | None, job: str | None) -> None
         raise UsageError(what="name a job, or a process with --pid")
     store = context.store()
     root = pid or store.running(job or "").root_pid
-    with exclusive(store.lock_path(job), job) if job else nullcontext():
+    trail = audit.action(context.settings, "gpu-back", job=job, options={"pid": pid})
+    with trail, exclusive(store.lock_path(job), job) if job else nullcontext():
         recover_dead_operations()
         pids = gpu_rescue.bring_back(tree.find(root))
     text = f"with their GPU memory: pid {', '.join(map(str, pids))}" if pids else "no process of it uses CUDA"

@@ -21,6 +21,7 @@ from cw_snapshot.cli.passphrases import ask_passphrase, can_ask
 from cw_snapshot.cli.progress import Display
 from cw_snapshot.cli.tables import print_table, size_text
 from cw_snapshot.coordinator.priority import yield_to_job
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.errors import IntegrityError, KeyNeededError, SnapshotNotFoundError
 
@@ -170,7 +171,8 @@ def copy_command(
                 _warn_of_name(target, commit.name)
                 display.phase(f"{ref.job}/{ref.snapshot} ({number} of {len(refs)})")
                 total = commit.summary.get("take", {}).get("pages", {}).get("seen_bytes", 0)
-                outcomes.append(_Outcome(ref, "copied", copier.copy(commit)))
+                with audit.on_repository(context.settings, "copy", source, ref, to=target.backend.location):
+                    outcomes.append(_Outcome(ref, "copied", copier.copy(commit)))
             except IntegrityError as error:  # the others may be intact
                 outcomes.append(_Outcome(ref, "failed", WriteStats(), error))
             except CwError as error:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
 from cw_snapshot.cli.tables import cut, print_table, printable, size_text
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.redaction import Redactor
 from cw_snapshot.errors import ExitCode
 
@@ -96,7 +98,10 @@ def diff_command(context: Context, secrets: bool, first: str, second: str) -> No
 
     repository = context.repository()
     commits = [repository.read_commit(repository.find(token)) for token in (first, second)]
-    before, after = view_both(repository, commits[0], commits[1], threads=context.settings.threads)
+    with ExitStack() as trail:
+        for commit in commits if secrets else ():
+            trail.enter_context(audit.on_repository(context.settings, "reveal", repository, commit.ref))
+        before, after = view_both(repository, commits[0], commits[1], threads=context.settings.threads)
     found = compare(before, after, None if secrets else Redactor())
     names = {
         word: {"job": commit.job, "snapshot": commit.snapshot}

@@ -9,6 +9,7 @@ import click
 from cw_snapshot.cli.command import Context, absolute, command, note, settings_options
 from cw_snapshot.cli.given_path import GivenPath
 from cw_snapshot.cli.progress import Display
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
 
@@ -34,7 +35,11 @@ def export_command(context: Context, nodes: tuple[str, ...], snapshot: str, fold
 
     repository = context.repository()
     commit = repository.read_commit(repository.find(snapshot))
-    with Display() as display:
+    what = {"to": absolute(folder), "nodes": nodes}
+    with (
+        audit.on_repository(context.settings, "export", repository, commit.ref, **what),
+        Display() as display,
+    ):
         folders = export_snapshot(
             repository,
             commit,

@@ -6,6 +6,7 @@ import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options, warn_of_conditions
 from cw_snapshot.cli.passphrases import ask_new_passphrase
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.state import require_root
 from cw_snapshot.errors import ExitCode, UsageError
 
@@ -35,7 +36,9 @@ def init_command(context: Context, encrypt: bool) -> None:
         raise UsageError(what="a passphrase or key file is given, but not --encrypt: give both, or neither")
     if encrypt and not keys:
         keys = [ask_new_passphrase("--passphrase-file or --key-file")]
-    repository = Repository.init(open_backend(url, create=True), keys=keys)
+    backend = open_backend(url, create=True)
+    with audit.action(context.settings, "init", repository=backend.location, options={"encrypt": encrypt}):
+        repository = Repository.init(backend, keys=keys)
     document = {"repository": url, "id": repository.config.repository_id, "encrypted": encrypt}
     context.emit("repo-init", document, lambda: click.echo(f"created repository {url}"))
     if encrypt:

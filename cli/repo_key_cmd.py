@@ -12,6 +12,7 @@ from cw_snapshot.cli.given_path import GivenPath
 from cw_snapshot.cli.groups import Group
 from cw_snapshot.cli.passphrases import ask_new_passphrase
 from cw_snapshot.cli.tables import print_table
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
@@ -80,7 +81,8 @@ def add_command(
         raise UsageError(what="add one key at a time: give --new-passphrase-file or --new-key-file")
     if len(label) > LONGEST_LABEL or not label.isprintable():
         raise UsageError(what=f"a label has at most {LONGEST_LABEL} printable characters")
-    keyring, master = _keyring(context.repository())
+    repository = context.repository()
+    keyring, master = _keyring(repository)
     secret: WrappingSecret
     if new_key_file is not None:
         secret = read_key_file(new_key_file)
@@ -89,7 +91,8 @@ def add_command(
     else:
         secret = ask_new_passphrase("--new-passphrase-file or --new-key-file")
     known = keyring.opened_by(secret)  # a duplicate would still work after one copy is removed
-    key_id = known or keyring.add(master, secret, label)
+    with audit.on_repository(context.settings, "key-add", repository, options={"label": label}) as line:
+        key_id = line["key"] = known or keyring.add(master, secret, label)
     said = f"it is key {key_id} already" if known else f"added key {key_id}"
     context.emit("repo-key-add", {"id": key_id}, lambda: click.echo(said))
 
@@ -114,7 +117,8 @@ def remove_command(context: Context, key: str) -> None:
     have kept what it unlocks: see docs/repository.md.
     """
     repository = context.repository()
-    _keyring(repository)[0].remove(key, repository.opened_by)
+    with audit.on_repository(context.settings, "key-remove", repository, key=key):
+        _keyring(repository)[0].remove(key, repository.opened_by)
     context.emit("repo-key-remove", {"removed": key}, lambda: click.echo(f"removed key {key}"))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
 
@@ -17,7 +18,9 @@ def repair_index_command(context: Context) -> int:
     """
     from cw_snapshot.storage.rebuild import rebuild_index
 
-    result = rebuild_index(context.repository())
+    repository = context.repository()
+    with audit.on_repository(context.settings, "repair-index", repository):
+        result = rebuild_index(repository)
     document = {
         "index": result.index,
         "packs": result.packs,

@@ -9,6 +9,7 @@ import click
 from cw_snapshot.cli.command import Context, command, settings_options
 from cw_snapshot.cli.tables import size_text
 from cw_snapshot.cli.verify_cmd import any_seed, parse_share, print_problems
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
@@ -67,11 +68,12 @@ def verify_command(
         seed=any_seed() if seed is None else seed,
     )
     if mark:
-        distrust_packs(repository, result.problems)
-        for ref in result.lost:
-            mark_bad(repository, ref)
-        if result.lost:
-            Drafts(context.settings).forget(repository, result.lost)
+        with audit.on_repository(context.settings, "mark", repository):
+            distrust_packs(repository, result.problems)
+            for ref in result.lost:
+                mark_bad(repository, ref)
+            if result.lost:
+                Drafts(context.settings).forget(repository, result.lost)
     document = {
         "ok": not result.problems,
         "sound": [f"{ref.job}/{ref.snapshot}" for ref in result.sound],

@@ -9,6 +9,7 @@ import click
 
 from cw_snapshot.cli.command import Context, absolute, command, note, settings_options
 from cw_snapshot.cli.tables import size_text
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.operation_records import find_operation
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
@@ -62,7 +63,8 @@ def report_command(
         return
     folder = find_operation(context.settings.state_dir, operation)
     target = _target(output, f"cw-snapshot-report-{folder.name}.tar.gz", force=force)
-    bundle = make_report(folder, context.settings)
+    with audit.action(context.settings, "report", operation=folder.name, to="-" if output == "-" else target):
+        bundle = make_report(folder, context.settings)
     note(bundle.members["README.txt"].rstrip())
     if output == "-":
         sys.stdout.buffer.write(bundle.archive())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import nullcontext
 from typing import Any
 
 import click
@@ -12,6 +13,7 @@ from cw_snapshot.cli.list_cmd import describe
 from cw_snapshot.cli.tables import cut, printable, size_text
 from cw_snapshot.cli.take_report import compared_lines
 from cw_snapshot.coordinator.node.job_secrets import NET_KEY
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
 from cw_snapshot.errors import ExitCode
 
@@ -89,7 +91,10 @@ def show_command(context: Context, environment: bool, secrets: bool, snapshot: s
     commit = repository.read_commit(repository.find(snapshot))
     pinned = is_pinned(repository, commit.ref)
     marked = commit.ref in bad_snapshots(repository, commit.job)
-    trees = tree_documents(repository, commit, None if secrets else Redactor())
+    with (
+        audit.on_repository(context.settings, "reveal", repository, commit.ref) if secrets else nullcontext()
+    ):
+        trees = tree_documents(repository, commit, None if secrets else Redactor())
     for document in trees.values():
         _hide_net_key(document)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
 
@@ -21,6 +22,7 @@ def unpin_command(context: Context, snapshots: tuple[str, ...]) -> None:
     repository = context.repository()
     refs = [repository.find(token) for token in snapshots]
     for ref in refs:
-        unpin(repository, ref)
+        with audit.on_repository(context.settings, "unpin", repository, ref):
+            unpin(repository, ref)
     names = [f"{ref.job}/{ref.snapshot}" for ref in refs]
     context.emit("unpin", {"unpinned": names}, lambda: click.echo("\n".join(f"unpinned {n}" for n in names)))

@@ -10,6 +10,7 @@ import click
 
 from cw_snapshot.cli.command import Context, command, settings_options
 from cw_snapshot.cli.tables import size_text
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.errors import (
     ChunkDamagedError,
@@ -113,12 +114,13 @@ def verify_command(context: Context, sample: str, seed: int | None, mark: bool, 
         seed=any_seed() if seed is None else seed,
     )
     if mark:
-        distrust_packs(repository, result.problems)
-    if mark and result.lost:
-        mark_bad(repository, result.ref)
-        Drafts(context.settings, result.ref.job).forget(repository, [result.ref])
-    elif mark and not result.harmed and result.chunks_read == result.chunks:
-        unmark(repository, result.ref)
+        with audit.on_repository(context.settings, "mark", repository, result.ref):
+            distrust_packs(repository, result.problems)
+            if result.lost:
+                mark_bad(repository, result.ref)
+                Drafts(context.settings, result.ref.job).forget(repository, [result.ref])
+            elif not result.harmed and result.chunks_read == result.chunks:
+                unmark(repository, result.ref)
     document = {
         "job": result.ref.job,
         "snapshot": result.ref.snapshot,

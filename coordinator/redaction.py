@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 HIDDEN = "<redacted>"
@@ -17,6 +17,8 @@ _NAME = "KEY|TOKEN|SECRET|PASS|[_-]PWD|CREDENTIAL|AUTH|COOKIE|SESSION|PRIVATE|SI
 _SECRET_NAME = re.compile(_NAME, re.IGNORECASE)
 _LEAST_KNOWN = 8
 """The minimum length of a value to hide everywhere: shorter ones ("false", "1") occur in any text."""
+
+_URL_PATH = "path of a URL"
 
 _KEY_BEGIN, _KEY_END = "-----BEGIN [A-Z ]*PRIVATE KEY-----", "-----END [A-Z ]*PRIVATE KEY-----"
 _ASSIGNED = rf"""(?:(?:{_NAME})[\w.\[\]-]{{0,64}}|(?<![a-z])sig)\\?["']?[ \t]*[=:][ \t]*"""
@@ -67,6 +69,11 @@ _RULES: tuple[tuple[str, re.Pattern[str]], ...] = (
     ("named value", _rule(rf"""{_ASSIGNED}"(?!<redacted>)(?P<secret>(?:[^"\\\n]|\\[^\n])+)""")),
     ("named value", _rule(rf"""{_ASSIGNED}'(?!<redacted>)(?P<secret>[^'\n]+)""")),
     ("named value", _rule(rf"""{_ASSIGNED}(?!<redacted>)(?P<secret>(?!\\?["'])\S+)""")),
+    # That of a webhook or a signed link is its secret. Last, so that secrets within it are known by then.
+    (
+        _URL_PATH,
+        _rule(r"""(?:http|ws)s?://[^/?#\s"']{1,300}[/?#](?!<redacted>(?![^\s"'\\]))(?P<secret>[^\s"'\\]+)"""),
+    ),
 )
 
 _USER_FLAGS = ("-u", "--user", "--proxy-user")
@@ -86,10 +93,17 @@ class Redactor:
         """How many of each kind were hidden."""
         self._known: set[str] = set()
 
+    def learn(self, environment: Mapping[str, str]) -> None:
+        """Remember the secrets of an environment that is not shown, such as our own."""
+        counts = self.counts.copy()
+        self.environment(f"{name}={value}" for name, value in environment.items())
+        self.counts = counts
+
     def _hide(self, kind: str, value: str) -> str:
         self.counts[kind] += 1
-        # Don't hide paths elsewhere, whatever their variable is called.
-        if len(value) >= _LEAST_KNOWN and not value.startswith("/") and HIDDEN not in value:
+        # Don't hide files elsewhere, whatever their variable is called, nor the plain words of a URL.
+        plain = value.startswith("/") or (kind == _URL_PATH and not re.search("[0-9A-Z]", value))
+        if len(value) >= _LEAST_KNOWN and not plain and HIDDEN not in value:
             self._known.add(value)
         return HIDDEN
 

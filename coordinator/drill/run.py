@@ -12,26 +12,29 @@ The command re-executes itself in new pid and mount namespaces, so its exit kill
 
 from __future__ import annotations
 
+import ctypes
 import os
 import secrets
 import shutil
 import signal
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.drill.host_store import OutsideBackend, leave_network
-from cw_snapshot.coordinator.drill.isolation import Cover, isolate_files, own_addresses
+from cw_snapshot.coordinator.drill.isolation import Cover, NotIsolatedError, isolate_files, own_addresses
 from cw_snapshot.coordinator.drill.lab import local_copy, restore_anyhow, restore_on_lab
 from cw_snapshot.coordinator.drill.watch import DrillReport, watch
 from cw_snapshot.coordinator.lead.containers import check_targets
 from cw_snapshot.coordinator.lead.site import Progress
 from cw_snapshot.coordinator.lead.this_machine import ThisMachine, is_of_cluster
 from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.cluster_records import JobRecords
 from cw_snapshot.coordinator.records.jobs import JobStore
 from cw_snapshot.coordinator.settings import Settings
@@ -42,10 +45,11 @@ from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import TreeGoneError
 from cw_snapshot.snapshot.kernel.tree import find as find_tree
 from cw_snapshot.snapshot.native import tool
-from cw_snapshot.storage.commit import Commit
+from cw_snapshot.storage.commit import Commit, SnapshotRef
 from cw_snapshot.storage.repository import Repository
 
 _MIB = 1 << 20
+_CLONE_NEWNS = 0x20000
 _SHARE = 0.8
 """A share of the available memory: the original job may still run and grow."""
 _STORE_THREADS = 4
@@ -108,7 +112,26 @@ def drill(
     backend = OutsideBackend(opened.backend, settings.threads + _STORE_THREADS)
     repository = Repository(backend, opened.config, opened.opened_by)
     ref = repository.find(token)
-    commit = repository.read_commit(ref)
+    with _on_record(settings, repository, ref):
+        return _drill(repository.read_commit(ref), repository, settings, run_for, progress)
+
+
+@contextmanager
+def _on_record(settings: Settings, repository: Repository, ref: SnapshotRef) -> Iterator[None]:
+    """Write the audit lines from a thread that keeps today's mounts: what the others write will not stay."""
+    line = audit.on_repository(settings, "drill", repository, ref)
+    with ThreadPoolExecutor(1) as outside, ExitStack() as end:
+        if outside.submit(ctypes.CDLL(None).unshare, _CLONE_NEWNS).result():
+            raise NotIsolatedError(why="no mount namespace can be made")
+        outside.submit(line.__enter__).result()
+        end.push(lambda *failure: outside.submit(line.__exit__, *failure).result())
+        yield
+
+
+def _drill(
+    commit: Commit, repository: Repository, settings: Settings, run_for: timedelta, progress: Progress
+) -> DrillReport:
+    ref = commit.ref
     check_targets(commit)
     refuse_to_crowd(commit)
     die_first([os.getpid()])

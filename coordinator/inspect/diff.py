@@ -129,8 +129,9 @@ def _compare_processes(
     # Compare before redacting, so that a changed secret is reported as changed.
     variables = changed(one.environment, other.environment)
     if redactor is not None:
-        command = tuple(redactor.arguments(command))
-        went, came = (tuple(redactor.environment(side)) for side in (variables.went, variables.came))
+        redactor.environment({*one.environment, *other.environment})  # to know their secrets elsewhere
+        hidden = [redactor.arguments(command), *map(redactor.environment, (variables.went, variables.came))]
+        command, went, came = map(tuple, redactor.everywhere(hidden))
         variables = Change(went, came)
     return ProcessDiff(
         pid=(before.pid if before else None, after.pid if after else None),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shlex
 import time
 from collections.abc import Iterator
@@ -22,13 +21,10 @@ from cw_snapshot.coordinator.records import start_findings
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs import JobRecord
 from cw_snapshot.coordinator.records.owners import owner_of
-from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
+from cw_snapshot.coordinator.redaction import Redactor
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import read_json
 from cw_snapshot.errors import CwError
-
-_URL_PATH = re.compile(r"""(https?://[^/?\s]{1,300}[/?])[^\s"']+""", re.IGNORECASE)
-"""The path of a webhook or a signed link is its secret."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,13 +198,13 @@ class _Reading:
         """Redact the free text of all jobs in place, and return `others` redacted. A secret found in one
         text, or in our environment, is hidden in all."""
         redactor, jobs = self._redactor, self._jobs.values()
-        redactor.environment(f"{name}={value}" for name, value in os.environ.items())
+        redactor.learn(os.environ)
         texts = set(others)
         for job in jobs:
             texts.update((job.command, job.labels), job.story.failing.values())
             texts.update(op.text for op in job.operations)
             texts.update(finding.evidence for finding in job.findings)
-        hidden = redactor.everywhere([_URL_PATH.sub(rf"\1{HIDDEN}", redactor.text(text)) for text in texts])
+        hidden = redactor.everywhere([redactor.text(text) for text in texts])
         clean = dict(zip(texts, hidden, strict=True))
         for job in jobs:
             job.command, job.labels = clean[job.command], clean[job.labels]

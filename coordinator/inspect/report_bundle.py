@@ -125,6 +125,7 @@ class _Report:
 
     def make(self) -> Bundle:
         bundle, redactor = self._bundle, self._redactor
+        redactor.learn(os.environ)
         # Start with the members that reveal which values are secret.
         self._add("tree.json", self._tree)
         self._add("job.json", self._job)

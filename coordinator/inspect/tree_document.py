@@ -48,6 +48,10 @@ def tree_document(reader: TreeReader, redactor: Redactor | None) -> dict[str, An
             shown["environment"] = redactor.environment(process.get("environment", []))
             shown["cmdline"] = redactor.arguments(process.get("cmdline", []))
         processes.append({**shown, "memory": memory_of(reader.streams.get(f"pages/{process['pid']}"))})
+    if redactor is not None:  # a secret may also stand where nothing names it
+        texts = redactor.everywhere([[shown["environment"], shown["cmdline"]] for shown in processes])
+        for shown, hidden in zip(processes, texts, strict=True):
+            shown["environment"], shown["cmdline"] = hidden
     return {
         "platform": metadata["platform"],
         "processes": processes,

@@ -12,7 +12,7 @@ import os
 import secrets
 import socket
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,6 +24,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel.trusted_paths import hold, is_foreign
 
 if TYPE_CHECKING:
+    from cw_snapshot.storage.commit import SnapshotRef
     from cw_snapshot.storage.repository import Repository
 
 _AUTHPRIV_INFO = 10 << 3 | 6
@@ -52,6 +53,14 @@ def action(settings: Settings, name: str, **what: Any) -> Iterator[dict[str, Any
         _write(settings, "end", {"outcome": "ok"} | fields)
 
 
+def on_repository(
+    settings: Settings, name: str, repository: Repository, ref: SnapshotRef | None = None, **what: Any
+) -> AbstractContextManager[dict[str, Any]]:
+    """:func:`action` for work on a repository, or on one of its snapshots."""
+    named = {"job": ref.job, "snapshot": ref.snapshot} if ref else {}
+    return action(settings, name, **named, repository=repository.backend.location, **what)
+
+
 def denied(settings: Settings, name: str, error: BaseException, **what: Any) -> None:
     """Record a request that was turned down."""
     _write(settings, "denied", {"action": name, **what, **outcome_of(error)})
@@ -65,9 +74,7 @@ def outcome_of(error: BaseException) -> dict[str, str]:
 
 def watch(settings: Settings, repository: Repository) -> Repository:
     """Record each snapshot that is deleted through this object."""
-    repository.deleting = lambda ref: action(
-        settings, "delete", job=ref.job, snapshot=ref.snapshot, repository=repository.backend.location
-    )
+    repository.deleting = lambda ref: on_repository(settings, "delete", repository, ref)
     return repository
 
 

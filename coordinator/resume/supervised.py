@@ -141,7 +141,8 @@ class OnThisNode(Supervised):
         self._store.refuse_if_running(self.request.job)
 
     def start(self) -> None:
-        start_job(self._store, self.request, caller_environment())
+        with audit.action(self.settings, "run", job=self.request.job):
+            start_job(self._store, self.request, caller_environment())
 
     def describe(self) -> dict[str, Any]:
         record = self._store.find(self.request.job).record

@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.lead.cluster import Cluster
 from cw_snapshot.coordinator.lead.site import Site
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.abort import abort
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob
 from cw_snapshot.coordinator.records.jobs import JobNotFoundError
@@ -63,9 +64,11 @@ class OnNodes(Supervised):
         cluster_jobs.refuse_if_running(job, known.may_run_on if known else [], self.cluster, self._given_up)
 
     def start(self) -> None:
-        cluster_jobs.start(
-            self.cluster, self._store.cluster, self.request, list(self.nodes), caller_environment(), None
-        )
+        nodes = list(self.nodes)
+        with audit.action(self.settings, "run", job=self.request.job, nodes=nodes):
+            cluster_jobs.start(
+                self.cluster, self._store.cluster, self.request, nodes, caller_environment(), None
+            )
 
     def describe(self) -> dict[str, Any]:
         job = self._job

@@ -80,7 +80,7 @@ def snapshot(run: Run, repository: Path) -> str:
 @pytest.fixture
 def ended_job(state: Path) -> JobRecord:
     """A job `done` that has ended with status 7."""
-    state.mkdir(mode=0o700)
+    state.mkdir(mode=0o700, exist_ok=True)
     folder = state / "jobs" / "done" / "0"
     folder.mkdir(mode=0o700, parents=True)
     (folder / "output.log").write_text("first\nlast\n")

@@ -9,8 +9,10 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+import click
 import pytest
 
+from cw_snapshot.cli.main import main
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.operations import operation
 from cw_snapshot.coordinator.settings import Settings
@@ -62,4 +64,87 @@ def test_deletions_name_their_snapshots(run: Run, snapshot: str, repository: Pat
     newer = opened.commit(job="llama", incarnation=9, nodes=opened.read_commit(opened.find(snapshot)).nodes)
     assert run("repo", "prune", "--keep-last", "1").code == run("rm", newer.snapshot).code == 0
     ends = [(line["action"], line.get("snapshot")) for line in trail(state) if line.get("outcome") == "ok"]
-    assert ends == [("delete", snapshot), ("prune", None), ("delete", newer.snapshot)]
+    assert ends == [("init", None), ("delete", snapshot), ("prune", None), ("delete", newer.snapshot)]
+
+
+RECORDED = {
+    "run, resume-or-run": "run",
+    "take": "take",
+    "restore": "restore",
+    "migrate": "migrate",
+    "recover": "recover",
+    "stop": "stop",
+    "abort": "abort",
+    "gpu-back": "gpu-back",
+    "drill": "drill",
+    "rm": "delete",
+    "pin": "pin",
+    "unpin": "unpin",
+    "show, repo diff": "reveal",
+    "verify, repo verify": "mark",
+    "report": "report",
+    "repo init": "init",
+    "repo key add": "key-add",
+    "repo key remove": "key-remove",
+    "repo prune": "prune",
+    "repo copy": "copy",
+    "repo export": "export",
+    "repo repair-index": "repair-index",
+}
+"""Commands that reveal or copy memory, or change jobs, snapshots or keys, with their actions."""
+UNRECORDED = {
+    "ps, logs, links, wait, status, list, repo key list, repo stats": "they show no memory",
+    "doctor, completion, policy check, policy explain": "they touch no job and no snapshot",
+    "agent, policy run": "each thing that they do has its own line",
+    "setup-criu, kubernetes-peers, lab": "they set up a machine, which has no trail yet",
+}
+
+
+def commands(group: click.Group, *above: str) -> Iterator[str]:
+    for name in group.list_commands(context := click.Context(group)):
+        found = group.get_command(context, name)
+        if isinstance(found, click.Group) and name != "lab":
+            yield from commands(found, *above, name)
+        else:
+            yield " ".join((*above, name))
+
+
+def test_every_command_is_recorded_or_has_a_reason() -> None:
+    assert sorted(commands(main)) == sorted(", ".join([*RECORDED, *UNRECORDED]).split(", "))
+    manual = (Path(__file__).parents[2] / "docs" / "users.md").read_text()
+    assert [action for action in RECORDED.values() if f"`{action}`" not in manual] == []
+
+
+def test_what_reveals_copies_or_changes_leaves_lines(
+    run: Run, snapshot: str, repository: Path, state: Path, tmp_path: Path
+) -> None:
+    def ends(*words: str) -> list[tuple[str, str | None]]:
+        before = len(trail(state))
+        run(*words)
+        lines = trail(state)[before:]
+        assert sorted(line["event"] for line in lines) == sorted(["begin", "end"] * (len(lines) // 2))
+        return [(line["action"], line.get("snapshot")) for line in lines if line["event"] == "end"]
+
+    other, keys = str(tmp_path / "other"), [tmp_path / "first", tmp_path / "second"]
+    for number, key in enumerate(keys):
+        key.write_text(f"made-up key {number}" * 4)
+    there = ("--repo", other, "--key-file", str(keys[0]))
+    assert ends("repo", "init", "--encrypt", *there) == [("init", None)]
+    assert ends("repo", "key", "add", "--new-key-file", str(keys[1]), *there) == [("key-add", None)]
+    assert ends("repo", "key", "remove", trail(state)[-1]["key"], *there) == [("key-remove", None)]
+    assert trail(state)[-1]["outcome"] == "ok"
+    assert ends("repo", "copy", "best", "--to", other, "--to-key-file", str(keys[0])) == [("copy", snapshot)]
+    assert (trail(state)[-1]["repository"], trail(state)[-1]["to"]) == (str(repository), other)
+    assert ends("repo", "export", "best", str(tmp_path / "images")) == [("export", snapshot)]
+    assert ends("pin", "best") + ends("unpin", "best") == [("pin", snapshot), ("unpin", snapshot)]
+    assert ends("show", "best") == ends("repo", "diff", "best", "best") == ends("verify", "best") == []
+    assert ends("show", "--secrets", "best") == [("reveal", snapshot)]
+    assert ends("repo", "diff", "--secrets", "best", "best") == [("reveal", snapshot)] * 2
+    assert ends("verify", "--mark", "best") == [("mark", snapshot)]
+    assert ends("repo", "verify", "--mark") == [("mark", None)]
+    assert ends("repo", "repair-index") == [("repair-index", None)]
+    with operation(Settings(state), "take", "llama", {}):
+        pass
+    assert ends("report", "latest", "--output", str(tmp_path)) == [("report", None)]
+    assert ends("abort", "latest") == [("abort", None)]
+    assert "made-up" not in (state / "audit.jsonl").read_text()

@@ -56,6 +56,14 @@ def test_secrets_are_hidden_unless_asked_for() -> None:
     assert process["environment"] == ["KEY=abc"]
 
 
+def test_a_secret_is_hidden_where_nothing_names_it() -> None:
+    reader: Any = Reader()
+    process = {"pid": 7, "cmdline": ["train", "made-up-1", "https://h/x"], "environment": ["KEY=made-up-1"]}
+    reader.metadata = Reader.metadata | {"processes": [process]}
+    (shown,) = tree_document(reader, Redactor())["processes"]
+    assert shown["cmdline"] == ["train", "<redacted>", "https://h/<redacted>"]
+
+
 def test_two_trees_of_one_node(run: Run, repository: Path) -> None:
     run("repo", "init")
     opened = Repository.open(str(repository))

@@ -24,6 +24,8 @@ LINES = [
     "https://bucket.host/a?X-Amz-Signature={secret}&x=1",
     "https://host/a?x=1&X-Amz-Security-Token={secret}",
     "https://account.blob/a?se=1&sig={secret}",
+    "SLACK_URL=https://hooks.example.com/services/T0/{secret}",
+    "wss://host?t={secret}",
     "postgres://user:{secret}@host:5432/db",
     "redis://:{secret}@host",
     "-----BEGIN RSA PRIVATE KEY-----\n{secret}\n-----END RSA PRIVATE KEY-----",
@@ -91,8 +93,8 @@ def test_what_was_secret_once_is_hidden_everywhere(secret: str, text: str) -> No
 def test_tokens_that_are_known_by_their_form(token: str) -> None:
     redactor = Redactor()
     assert (
-        redactor.text(f"clone ({token}) and https://{token}@host/x")
-        == f"clone ({HIDDEN}) and https://{HIDDEN}@host/x"
+        redactor.text(f"clone ({token}) and https://{token}@host")
+        == f"clone ({HIDDEN}) and https://{HIDDEN}@host"
     )
     assert sum(redactor.counts.values()) == 2
     assert token not in redactor.text(f"Authorization: Bearer {token}")
@@ -111,7 +113,7 @@ def test_documents() -> None:
         "environment": [f"PASSWORD={HIDDEN}", "HOME=/root"],
         "labels": {"api_key": HIDDEN, "team": "red"},
         "pid": 7,
-        "evidence": f"fd 3: https://u:{HIDDEN}@host/x",
+        "evidence": f"fd 3: https://u:{HIDDEN}@host/{HIDDEN}",
     }
 
 

@@ -10,6 +10,7 @@ import pytest
 from cw_snapshot.coordinator.records.jobs import tree_store
 from tests.engine import COUNTER, Engine, consecutive, eventually
 from tests.lab.conftest import MakeLab
+from tests.users import trail
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 
@@ -31,6 +32,10 @@ def test_a_drill_has_nodes_of_its_own(engine: Engine, make_lab: MakeLab) -> None
     assert [rank["rank"] for rank in report["ranks"]] == [0, 1]
     assert all(rank["cpu_seconds"] > 0 for rank in report["ranks"])
     assert not list((engine.state / "drills").iterdir())
+    drills = [
+        (line["event"], line.get("outcome")) for line in trail(engine.state) if line["action"] == "drill"
+    ]
+    assert drills == [("begin", None), ("end", "ok")]
     assert all(map(consecutive, lines()))
     again = ["resume-or-run", "--job-id", "counter", "--nodes", "n1,n2", "--detach", "--json", "--", "false"]
     refused = engine.run(*again)

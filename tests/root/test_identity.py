@@ -14,7 +14,7 @@ import pytest
 from cw_snapshot.snapshot import launch
 from cw_snapshot.snapshot.native import program
 from tests.engine import COMMAND, Engine, eventually
-from tests.users import PROBE, PYTHON, Users, becoming, with_odd_values
+from tests.users import PROBE, PYTHON, Users, becoming, trail, with_odd_values
 
 pytestmark = pytest.mark.root
 
@@ -51,6 +51,10 @@ def test_a_job_is_like_its_caller_and_unlike_the_agent(engine: Engine) -> None:
     assert (other["keyring_owner"], other["keys"], other["oom_score_adj"]) == (["1"], [], "0")
 
     users.ok("take", JOB, "--stop")
+    users.ok("show", "--secrets", f"latest:{JOB}")
+    assert users.run("show", "--secrets", f"latest:{JOB}", user="daemon").code == 6
+    lines = [(line["event"], line["action"], line["who"]["user"]) for line in trail(engine.state)[-3:]]
+    assert lines == [("begin", "reveal", "nobody"), ("end", "reveal", "nobody"), ("denied", "show", "daemon")]
     refused = users.run("restore", f"latest:{JOB}")
     assert refused.code == 9 and "group 7" in refused.err
     ask(COMMAND, "restore", f"latest:{JOB}")

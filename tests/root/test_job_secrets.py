@@ -11,6 +11,7 @@ import pytest
 
 from tests.engine import Engine, eventually
 from tests.stranger import NOBODY
+from tests.users import trail
 
 pytestmark = pytest.mark.root
 KEYS = {"AWS_SECRET_ACCESS_KEY": "opens-the-store", "AWS_PROFILE": "ours", "BOTO_CONFIG": "/nowhere"}
@@ -29,6 +30,7 @@ def test_the_stores_keys_stay_out(engine: Engine, words: list[str], setting: str
     engine.environment |= KEYS | {"AWS_REGION": "here"}
     (engine.folder / "config").write_text(setting)
     done = engine.ok(*words, "--config", "config", "--job-id", "env", "--user", "nobody", "--", "env")
+    assert [line["action"] for line in trail(engine.state)][:2] == ["run", "run"]
     assert "AWS_REGION=here" in engine.log("env")
     assert [name for name, value in KEYS.items() if f"{name}={value}" in engine.log("env")] == passed
     assert [name for name in KEYS if name not in done.err] == passed

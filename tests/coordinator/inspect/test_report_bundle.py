@@ -70,6 +70,17 @@ def test_a_failed_operation(tmp_path: Path) -> None:
     assert not any(PLANTED in text for text in members.values())
 
 
+def test_it_hides_what_the_page_hides(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "of-our-environment")
+    folder = failed(
+        tmp_path, environment=["SLACK_URL=https://hooks.example.com/T0/B0/xyz", "A=http://b/processes"]
+    )
+    (folder / "dump.log").write_text("POST /T0/B0/xyz with of-our-environment: 3 processes")
+    members = make_report(folder, settings(tmp_path)).members
+    assert f"SLACK_URL=https://hooks.example.com/{HIDDEN}" in members["operation.json"]
+    assert members["logs/dump.log"] == f"POST /{HIDDEN} with {HIDDEN}: 3 processes"
+
+
 def test_a_folder_without_anything(tmp_path: Path) -> None:
     folder = tmp_path / "operations" / "20260101T000000Z-take-12345678"
     folder.mkdir(parents=True)
