@@ -28,7 +28,8 @@ def slurm_job_of(pid: int) -> str | None:
     the title of root's slurmstepd above it: `slurmstepd: [JOB.STEP]`."""
     for above in procfs.ancestors(pid):
         with suppress(OSError, procfs.ProcessGoneError):
-            if program_of(above) == "slurmstepd" and procfs.status(above)["Uid"].split()[0] == "0":
+            # Debian's is slurmstepd-wlm.
+            if program_of(above).startswith("slurmstepd") and procfs.status(above)["Uid"].split()[0] == "0":
                 title = re.match(
                     rb"slurmstepd: \[([0-9]+)\.", (procfs.PROC / str(above) / "cmdline").read_bytes()
                 )
