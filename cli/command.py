@@ -271,17 +271,21 @@ def _ask_agent(output: Output) -> int | None:
 def report_error(error: CwError, *, as_json: bool) -> int:
     """Print an error and return its exit code."""
     if as_json:
-        document = {
-            "schema": "cw-snapshot/error/1",
-            "code": error.code,
-            "exit_code": int(error.exit_code),
-            "message": error.message,
-            "evidence": error.evidence,
-            "fix": error.fix,
-        }
-        click.echo(json.dumps(document, indent=1))
+        print_json_error(error)
     note(f"cw-snapshot: {error}")
     return int(error.exit_code)
+
+
+def print_json_error(error: CwError) -> None:
+    document = {
+        "schema": "cw-snapshot/error/1",
+        "code": error.code,
+        "exit_code": int(error.exit_code),
+        "message": error.message,
+        "evidence": error.evidence,
+        "fix": error.fix,
+    }
+    click.echo(json.dumps(document, indent=1))
 
 
 def absolute(path: str | Path) -> Path:

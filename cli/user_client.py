@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
+from cw_snapshot.cli.command import print_json_error
 from cw_snapshot.cli.streams import Output, nobody_reads
 from cw_snapshot.cli.user_rules import Request
 from cw_snapshot.coordinator.limits import callers_limits
@@ -42,7 +43,7 @@ class NoAgentError(CwError):
 
 
 class AgentHungUpError(CwError):
-    """The agent has hung up: it has ended, or too many commands are running.
+    """The agent has hung up: it has ended, or can't serve more commands.
 
     Fix: `cw-snapshot status` shows what became of a take or restore. Then try again.
     """
@@ -112,8 +113,10 @@ def _print_answer(agent: socket.socket, output: Output) -> int:
         elif kind == RESULT:
             result += data
         elif kind == STATUS:
-            if result and output.wanted:
+            if result and (output.wanted or output.as_json):
                 output.result = pickle.loads(result)  # noqa: S301 (root wrote it)
+            if not output.wanted and isinstance(output.result, CwError):  # refused with its request unread
+                print_json_error(output.result)
             return int(data)
         else:
             raise AgentHungUpError()

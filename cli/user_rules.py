@@ -60,8 +60,9 @@ class Request:
         raise UsageError(what="the agent can't read this request; is it of another version?")
 
 
-def check(main: click.Group, words: Sequence[str], names: Sequence[str], *, nodes: bool) -> None:
+def check(main: click.Group, words: Sequence[str], names: Sequence[str], *, nodes: bool) -> Mapping[str, Any]:
     """Check a command line with the parser that will read it, but before any value is converted.
+    Returns the values of its options.
 
     :param names: what the user's job ids and snapshot names may begin with, before a dot.
     :param nodes: the setting `user_nodes`.
@@ -80,6 +81,7 @@ def check(main: click.Group, words: Sequence[str], names: Sequence[str], *, node
         if isinstance(option, click.Option) and option.opts[0] not in allowed:
             raise OnlyForRootError(what=f"`{name} {option.opts[0]}`")
     _check_values(values, names)
+    return values
 
 
 def _check_values(values: Mapping[str, Any], names: Sequence[str]) -> None:

@@ -23,17 +23,16 @@ from pathlib import Path
 
 from cw_snapshot.cli import main as command_line
 from cw_snapshot.cli import user_client as packets
+from cw_snapshot.cli import user_limits
 from cw_snapshot.cli.command import report_error, wants_json
 from cw_snapshot.cli.user_rules import OnlyForRootError, Request, check
 from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.node import confines, local_socket
 from cw_snapshot.coordinator.records import audit, requester
 from cw_snapshot.coordinator.settings import Settings, load_settings
-from cw_snapshot.errors import CwError, ExitCode, SystemFailedError, UsageError
+from cw_snapshot.coordinator.shares import connections
+from cw_snapshot.errors import CwError, ExitCode, LimitError, SystemFailedError, UsageError
 
-_LIMITS = local_socket.Limits(total=128, each=16, by_cgroup=False)
-_REQUEST_SECONDS = 30
-_LARGEST_REQUEST = 1 << 20
 _BACKLOG = 1 << 20
 """Bytes of output that a client has not fetched. Beyond it, a command that only reads waits."""
 _LARGEST_BACKLOG = 16 << 20
@@ -54,20 +53,26 @@ def offer(path: Path, settings: Settings, config: Path | None) -> None:
     environment |= settings.to_environment() | {"CW_SNAPSHOT_TRUST": "false"}
     if config:
         environment["CW_SNAPSHOT_CONFIG"] = str(config.absolute())
-    local_socket.serve(path, __name__, environment, _LIMITS)
+    local_socket.serve(path, __name__, environment, user_limits.limits(settings))
 
 
 def _receive(connection: socket.socket) -> Request:
-    data, deadline = bytearray(), time.monotonic() + _REQUEST_SECONDS
-    while len(data) <= _LARGEST_REQUEST and (left := deadline - time.monotonic()) > 0:
-        connection.settimeout(left)
-        packet = connection.recv(packets.PACKET + 1)
-        if packet == packets.GO:
-            return Request.parse(bytes(data))
-        if packet[:1] != packets.REQUEST or not packet[1:]:
-            break
-        data += packet[1:]
-    raise UsageError(what="the request to the agent is incomplete, or larger than 1 MiB")
+    data, deadline = bytearray(), time.monotonic() + connections.REQUEST_SECONDS
+    with suppress(TimeoutError):
+        while (left := deadline - time.monotonic()) > 0:
+            connection.settimeout(left)
+            packet = connection.recv(packets.PACKET + 1)
+            if packet == packets.GO:
+                return Request.parse(bytes(data))
+            if packet[:1] != packets.REQUEST or not packet[1:]:
+                raise UsageError(what="the request to the agent is incomplete")
+            data += packet[1:]
+            if len(data) > user_limits.LARGEST_REQUEST:
+                raise UsageError(
+                    what="the command line and environment are past the limit on the size of a user's "
+                    f"request, {user_limits.LARGEST_REQUEST >> 20} MiB; pass large values in files"
+                )
+    raise connections.too_late()
 
 
 def _admit(peer: local_socket.Peer, request: Request, settings: Settings) -> None:
@@ -75,7 +80,8 @@ def _admit(peer: local_socket.Peer, request: Request, settings: Settings) -> Non
     confines.refuse_strangers(peer)
     # With a dot in it, one user's name could begin with another's.
     names = [name for name in [requester.who()["user"]] if re.fullmatch(r"[A-Za-z][\w-]*", name, re.ASCII)]
-    check(command_line.main, request.words, [*names, str(peer.uid)], nodes=settings.user_nodes)
+    values = check(command_line.main, request.words, [*names, str(peer.uid)], nodes=settings.user_nodes)
+    connections.claim(user_limits.kind_of(request.words[0], values))
     for name in ("CW_SNAPSHOT_REPOSITORY", "CW_SNAPSHOT_STATE_DIR", "CW_SNAPSHOT_CLUSTER"):
         if (value := request.environment.get(name)) and value.rstrip("/") != os.environ.get(name, "").rstrip(
             "/"
@@ -95,7 +101,8 @@ def _admit(peer: local_socket.Peer, request: Request, settings: Settings) -> Non
 
 def _run(asked: tuple[local_socket.Peer, Request] | Exception, settings: Settings, results: int) -> int:
     """In the child: run the command, or say why not."""
-    request = Request(["connect"], {}) if isinstance(asked, Exception) else asked[1]
+    # Only the client knows whether an unread request had --json; it prints the result then.
+    request = Request(["connect"], {}, wants_result=True) if isinstance(asked, Exception) else asked[1]
 
     def conclude(result: object, *, denied: bool = False) -> None:
         # To its user, what is another's is just not found.
@@ -129,7 +136,9 @@ class Relay:
         self._client, self._child, self._pipes, self._may_wait = client, child, pipes, may_wait
         self._unsent: deque[bytes] = deque()
         self._backlog = 0
-        self._gone = self._interrupted = False
+        self._gone = self._interrupted = self._stalled = False
+        self._fetched = time.monotonic()
+        """When the client last took a packet, or had none to take."""
 
     def until_end(self) -> int:
         """Returns the command's exit status, or minus the signal that killed it."""
@@ -142,13 +151,15 @@ class Relay:
             if not self._gone:  # we never read from it again, so a flood costs nothing
                 hear = 0 if self._interrupted else select.POLLIN
                 waiting.register(client, hear | (select.POLLOUT if self._unsent else 0))
-            ready = dict(waiting.poll())
+            ready = dict(waiting.poll(self._patience_ms() if self._may_wait else None))
             if ended in ready:
                 os.close(ended)
                 return os.waitstatus_to_exitcode(os.waitpid(self._child, 0)[1])
             for fd in ready.keys() & self._pipes.keys():
                 self._read(fd)
             self._send()
+            if self._may_wait:
+                self._give_up_if_stalled()
             self._gone |= bool(ready.get(client, 0) & select.POLLHUP) or self._backlog > _LARGEST_BACKLOG
             if (self._gone or ready.get(client, 0) & select.POLLIN) and not self._interrupted:
                 self._interrupted = True
@@ -161,14 +172,46 @@ class Relay:
             with suppress(BlockingIOError):
                 while fd in self._pipes:
                     self._read(fd)
-        self._unsent.append(packets.STATUS + b"%d" % status)
-        self._client.setblocking(True)
+        self._queue(last := packets.STATUS + b"%d" % status)
+        waiting = select.poll()
+        waiting.register(self._client, select.POLLOUT)
         self._send()
+        while self._unsent:
+            waiting.poll(self._patience_ms())
+            self._send()
+            self._give_up_if_stalled()
+        if self._stalled:
+            self._tell_why(last)
+
+    def _patience_ms(self) -> float | None:
+        left = self._fetched + user_limits.UNREAD_SECONDS - time.monotonic()
+        return max(0.0, left) * 1000 if self._unsent else None
+
+    def _give_up_if_stalled(self) -> None:
+        if self._patience_ms() == 0:
+            self._gone = self._stalled = True
+            self._send()
+
+    def _tell_why(self, status: bytes) -> None:
+        """For a client that reads again later. A command that changed something keeps its status."""
+        allowed, fix = f"{user_limits.UNREAD_SECONDS:g} s", "write the output to a file, and read it there."
+        error = LimitError("time that a client reads nothing", allowed, "output was lost", fix)
+        _, text, refused = user_limits.refusal(error)
+        with suppress(OSError):  # the buffer is full; the kernel doubles the size that it is given
+            size = self._client.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
+            self._client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size)
+            self._client.send(text)
+            self._client.send(refused if self._may_wait else status)
+
+    def _queue(self, packet: bytes) -> None:
+        if not self._unsent:
+            self._fetched = time.monotonic()
+        self._unsent.append(packet)
+        self._backlog += len(packet)
 
     def _read(self, fd: int) -> None:
         if data := os.read(fd, packets.PACKET):
-            self._unsent.append(self._pipes[fd] + data)
-            self._backlog += len(data) + 1
+            self._queue(self._pipes[fd] + data)
         else:
             del self._pipes[fd]
 
@@ -182,6 +225,7 @@ class Relay:
             except OSError:
                 self._gone = True
             self._backlog -= len(self._unsent.popleft())
+            self._fetched = time.monotonic()
 
 
 def main() -> int:

@@ -214,6 +214,8 @@ class Settings:
     """Where the commands of ordinary users find the agent."""
     user_nodes: bool = False
     """Ordinary users may restore their jobs on any nodes of the cluster, past any scheduler."""
+    user_requests: int = 1200
+    """How many commands an ordinary user may send in a minute."""
     ask_slurm: bool = True
     """Spares and node states of a job in an allocation come from Slurm."""
     spare_timeout: timedelta = timedelta(minutes=3)
@@ -300,6 +302,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "pass_env": parse_variables,
     "socket": _absolute,
     "user_nodes": _parse_switch,
+    "user_requests": partial(_parse_number, _MOST_KEPT),
     "ask_slurm": _parse_switch,
     "spare_timeout": parse_duration,
     "audit_file": _optional_path,

@@ -83,7 +83,7 @@ def _homes() -> list[Path]:
     return _ours_in(PARENT, _home_name(), _OTHERS_ANY)
 
 
-def _home() -> Path:
+def our_home() -> Path:
     """Where new work folders go. If another user has taken the usual name, it gets one that nobody can guess.
 
     :raises UnsafeTmpfsError: no name there is safe.
@@ -100,14 +100,14 @@ def _home() -> Path:
 def work_folder_of(name: str) -> Path:
     """Where the work folder of an operation is while it is under way."""
     name = f"{_PREFIX}{name}"
-    return next((path for path in work_folders() if path.name == name), None) or _home() / name
+    return next((path for path in work_folders() if path.name == name), None) or our_home() / name
 
 
 class WorkFolder:
     """A new folder of ours, 0700."""
 
     def __init__(self, name: str) -> None:
-        self.path = _home() / f"{_PREFIX}{name}"
+        self.path = our_home() / f"{_PREFIX}{name}"
         fd = None
         while fd is None:  # until it is locked it looks abandoned, and another operation may remove it
             self.path.mkdir(mode=0o700)
@@ -222,7 +222,7 @@ def _guarded(path: Path) -> bool:
 @contextmanager
 def entry_lock() -> Iterator[None]:
     """Held while an operation checks the others on this node and registers its own work folder."""
-    _home()
+    our_home()
     with ExitStack() as held:
         for home in _homes():  # every list has the oldest, and the same order
             if (fd := _lock(home, fcntl.LOCK_EX)) is not None:

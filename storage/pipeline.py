@@ -140,6 +140,20 @@ class Pool(Generic[T]):
     def give(self, item: T) -> None:
         with self._monitor.changed:
             self._free.append(item)
+            self.resize(self._limit)
+
+    @property
+    def most(self) -> int:
+        """How many can exist until the next `resize`."""
+        return max(self._limit, self._made)
+
+    def resize(self, limit: int) -> None:
+        """Change the limit. Things beyond it are dropped as soon as they are free."""
+        with self._monitor.changed:
+            self._limit = limit
+            while self._free and self._made > limit:
+                self._free.pop()
+                self._made -= 1
             self._monitor.changed.notify_all()
 
 

@@ -161,13 +161,16 @@ class TreeWriter:
         counts = share_memory(memory, sizes, params, threads)
         batch_size = buffer_size(sizes.read_unit, params)
         pack_size = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
+        self._memory, self._threads = memory, threads
+        self._batch_cost, self._pack_cost = 2 * batch_size, pack_size
 
         self._buffers: Pool[Buffer] = Pool(monitor, lambda: page_buffer(batch_size), counts.batches)
+        self._packs: Pool[Buffer] = Pool(monitor, lambda: np.empty(pack_size, np.uint8), counts.packs)
         self._indexes = IndexWriter(self._backend, repository.sealer, least=2 * sizes.pack_target)
         self._lanes = LanePacks(
             monitor,
             self._backend,
-            Pool(monitor, lambda: np.empty(pack_size, np.uint8), counts.packs),
+            self._packs,
             repository.sealer,
             target=sizes.pack_target,
             max_entries=sizes.pack_entries,
@@ -193,6 +196,22 @@ class TreeWriter:
     @property
     def stats(self) -> WriteStats:
         return self._stats
+
+    @property
+    def buffer_bytes(self) -> int:
+        """The most that the buffers can hold until the next `resize`."""
+        return self._buffers.most * self._batch_cost + self._packs.most * self._pack_cost
+
+    def resize(self, memory: int) -> None:
+        """From any thread: use so many bytes for buffers, but at least the minimum, and at most what it was
+        given at first. Buffers beyond that are freed once their content is stored."""
+        memory = min(max(memory, 2 * (self._batch_cost + self._pack_cost)), self._memory)
+        try:
+            counts = share_memory(memory, self._sizes, self._params, self._threads)
+        except MemoryBudgetError:  # with small packs, half of the minimum is too little for reading
+            counts = BufferCounts(batches=2, packs=2)
+        self._buffers.resize(counts.batches)
+        self._packs.resize(counts.packs)
 
     def add_stream(
         self, name: str, source: PageSource, lane: str, size: int | None = None, *, begin: float = 0

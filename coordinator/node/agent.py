@@ -10,7 +10,7 @@ import socket
 import sys
 import threading
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from dataclasses import asdict
 from datetime import timedelta
@@ -48,6 +48,7 @@ from cw_snapshot.coordinator.records.own_jobs import trees_for
 from cw_snapshot.coordinator.records.standbys import Standbys, pid_of
 from cw_snapshot.coordinator.records.stopping import stop
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.shares.calls import Calls
 from cw_snapshot.coordinator.state import NotPermittedError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
@@ -110,6 +111,7 @@ class Agent:
         environment = {**os.environ, "CW_SNAPSHOT_STATE_DIR": str(settings.state_dir)}
         environment |= {name: value for name, value in settings.to_environment().items() if _OWN.search(name)}
         self.workers = Workers([sys.executable, *_WORKER], node, environment)
+        self.calls = Calls()
         self._under_way: list[wire.Begin] = []
         """The Begin messages of running operations."""
         self._standbys = Standbys(settings.state_dir)
@@ -265,6 +267,12 @@ class Agent:
         After a no, the call stays open until the coordinator stops sending: if one of its writes meets the
         end of the call, grpc.aio reports an internal error instead of our status (aio/_call.py, `_write`).
         """
+        with ExitStack() as slot:
+            yield from self._operate(messages, context, slot)
+
+    def _operate(
+        self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext, slot: ExitStack
+    ) -> Iterator[wire.FromNode]:
         try:
             caller = self.admit("operate", context)
             first = next(messages)
@@ -283,6 +291,7 @@ class Agent:
                     version=version("cw-snapshot"),
                 )
             check_begin(begin)
+            slot.enter_context(self.calls.answering("operate", caller))
             self.forget_old_addresses()
             tree = f"{begin.job}/{begin.tree}"
             if not service.is_plan(begin) and not self._epochs.begin(tree, begin.epoch):

@@ -1,7 +1,7 @@
 """An agent's unix sockets: anybody may connect, and the kernel says who did.
 
 The agent itself reads nothing from a connection. Each gets a process of its own, so a caller who stalls or
-sends nonsense affects no other.
+sends nonsense affects no other. coordinator/shares/connections.py limits those processes.
 """
 
 from __future__ import annotations
@@ -15,20 +15,22 @@ import select
 import signal
 import socket
 import struct
-import subprocess
 import sys
 import threading
-import time
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.limits import forbid_core_dumps
 from cw_snapshot.coordinator.ownership import UntrustedPathError, check_way, other_writers
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs, trusted_paths
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.shares.connections import Limits
 
 _UCRED = struct.Struct("iII")
 _SO_PEERGROUPS = 59
@@ -139,21 +141,11 @@ def _other_end(connection: socket.socket) -> int:
     return int(inode) if (kind, attribute) == (by_family, peer) else 0
 
 
-@dataclass(frozen=True, slots=True)
-class Limits:
-    """How many connections are served at once. Further ones are closed at once."""
-
-    total: int = 256
-    each: int = 8
-    by_cgroup: bool = True
-    """`each` counts for a uid in one cgroup, because containers share uids; otherwise for a uid."""
-
-
 def serve(
     path: Path,
     module: str,
     environment: Mapping[str, str],
-    limits: Limits | None = None,
+    limits: Limits,
     death: signal.Signals = signal.SIGKILL,
 ) -> None:
     """Listen on a SOCK_SEQPACKET socket until this process ends. Returns once it listens.
@@ -168,7 +160,7 @@ def serve(
         why = "another agent does" if isinstance(error, BlockingIOError) else error.strerror or str(error)
         raise SocketError(path=path, why=why) from error
     command = [sys.executable, "-I", "-m", __name__, str(os.getpid()), str(int(death)), module]
-    arguments = (listener, command, dict(environment), limits or Limits())
+    arguments = (listener, command, dict(environment), limits)
     threading.Thread(target=_accept, args=arguments, name=path.name, daemon=True).start()
 
 
@@ -189,40 +181,10 @@ def _listen(path: Path) -> socket.socket:
     return listener
 
 
-def _counted_as(connection: socket.socket, limits: Limits) -> tuple[int, bytes]:
-    pid, uid, _ = credentials(connection)
-    if pid and limits.by_cgroup:
-        return uid, Path(f"/proc/{pid}/cgroup").read_bytes()
-    # A user namespace gives one user thousands of uids (subuid(5)).
-    return uid if pid and Path(f"/proc/{pid}/ns/user").samefile("/proc/self/ns/user") else -1, b""
-
-
 def _accept(listener: socket.socket, command: list[str], environment: dict[str, str], limits: Limits) -> None:
-    served: dict[subprocess.Popen[bytes], tuple[int, bytes]] = {}
-    arrivals = select.poll()
-    arrivals.register(listener, select.POLLIN)
-    while True:
-        arrived = arrivals.poll(1000 if served else None)
-        served = {process: caller for process, caller in served.items() if process.poll() is None}
-        if not arrived:
-            continue
-        try:
-            connection, _ = listener.accept()
-        except OSError:  # out of descriptors or memory
-            time.sleep(0.1)
-            continue
-        with connection, suppress(OSError):
-            caller = _counted_as(connection, limits)
-            if len(served) >= limits.total or list(served.values()).count(caller) >= limits.each:
-                continue
-            process = subprocess.Popen(
-                [*command, str(connection.fileno())],
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                pass_fds=[connection.fileno()],
-                start_new_session=True,
-            )
-            served[process] = caller
+    from cw_snapshot.coordinator.shares.connections import Connections  # clients import this module too
+
+    Connections(command, environment, limits, credentials).serve(listener)
 
 
 def die_with(parent: int, death: int) -> None:

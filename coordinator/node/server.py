@@ -16,8 +16,8 @@ from cw_snapshot.coordinator.protocol.tls import Identity
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.errors import CwError, ExitCode
 
-_THREADS = 32
-"""Maximum concurrent calls. An operation occupies one until it ends."""
+_THREADS = 1 << 16
+"""Made when needed, so that no call waits for a thread. coordinator/shares/calls.py has the limits."""
 _WARM_AFTER = timedelta(seconds=5)
 """Not at once: a lab starts many agents together, and may never use some."""
 
@@ -34,8 +34,9 @@ class PortTakenError(CwError):
 def _guarded(agent: Agent, method: Callable[[Any], Any]) -> Callable[[Any, grpc.ServicerContext], Any]:
     def answer(request: Any, context: grpc.ServicerContext) -> Any:
         try:
-            CALLER.set(agent.admit(method.__name__, context))
-            return method(request)
+            CALLER.set(caller := agent.admit(method.__name__, context))
+            with agent.calls.answering(getattr(request, "topic", method.__name__), caller):
+                return method(request)
         except Exception as error:
             context.abort(grpc.StatusCode.FAILED_PRECONDITION, remote_errors.to_text(error))
 

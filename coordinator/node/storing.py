@@ -13,7 +13,9 @@ from pathlib import Path
 from cw_snapshot.coordinator.node.take_errors import ShadowsDoNotFitError
 from cw_snapshot.coordinator.priority import job_waits, yield_to_job
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.owners import ROOT
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.shares.writer import SharingWriter
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.cost.predict import Prediction
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -37,11 +39,16 @@ _LEAST_IN_GROUP = 128 << 20
 """... or, where our own control group is short of memory, than a writer needs."""
 
 
-def usual_memory() -> int:
-    """Buffer size in bytes without `--limit-memory`."""
+def _budgets() -> dict[str, int]:
+    """Bytes for the buffers of all takes, in each of our memory groups and on the machine."""
     *groups, _ = cgroups.memory_of([os.getpid()])
-    in_groups = (max(group.headroom // _MEMORY_PARTS, _LEAST_IN_GROUP) for group in groups)
-    return min([max(procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS, _LEAST_MEMORY), *in_groups])
+    in_groups = {group.place: max(group.headroom // _MEMORY_PARTS, _LEAST_IN_GROUP) for group in groups}
+    return in_groups | {"machine": max(procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS, _LEAST_MEMORY)}
+
+
+def usual_memory() -> int:
+    """Buffer size in bytes of a take that runs alone, without `--limit-memory`."""
+    return min(_budgets().values())
 
 
 def share_memory(settings: Settings) -> tuple[Settings, AheadLimits]:
@@ -53,19 +60,28 @@ def share_memory(settings: Settings) -> tuple[Settings, AheadLimits]:
 
 
 def tree_writer(
-    repository: Repository, broker: ChunkBroker, settings: Settings, progress: Callable[[WriteStats], None]
+    repository: Repository,
+    broker: ChunkBroker,
+    settings: Settings,
+    progress: Callable[[WriteStats], None],
+    owner: str = ROOT,
 ) -> TreeWriter:
-    """A writer for one tree, whose threads take only what the job leaves."""
-    usual = usual_memory()
-    return TreeWriter(
+    """A writer for one tree, whose threads take only what the job leaves. It shares memory with all others.
+
+    :param owner: of the job.
+    """
+    budgets = {place: max(size, settings.limit_memory or 0) for place, size in _budgets().items()}
+    writer = SharingWriter(
         repository,
         broker,
         threads=settings.threads,
-        memory=settings.limit_memory or usual,
+        memory=settings.limit_memory or min(budgets.values()),
         compression=settings.compression,
         progress=progress,
         worker_init=yield_to_job,
     )
+    writer.share(owner, budgets)
+    return writer
 
 
 def about_room(settings: Settings, predicted: Prediction) -> list[Finding]:

@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import JobSize
 from cw_snapshot.coordinator.protocol.links import Facts
 from cw_snapshot.coordinator.protocol.orders import TakeOrder
+from cw_snapshot.coordinator.records.owners import ROOT, owner_of
 from cw_snapshot.coordinator.records.standbys import note_saved
 from cw_snapshot.coordinator.records.stopping import kill_root, killed_on_purpose
 from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
@@ -157,6 +158,7 @@ class TakeWork(Work):
             place.broker,
             self._settings,
             lambda stats: place.progress(stats.seen_bytes, self._storing.total if self._storing else 0),
+            owner_of(self._record) if self._record else ROOT,
         )
         expectation, evidence = Expectation(self._order.job, self._settings), []
         node, predicted = self._inspect(expectation)

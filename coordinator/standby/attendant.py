@@ -15,13 +15,19 @@ from cw_snapshot.coordinator.node.local_socket import credentials
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records import audit, requester
 from cw_snapshot.coordinator.settings import load_settings
+from cw_snapshot.coordinator.shares.connections import claim
 from cw_snapshot.coordinator.standby.caller import Caller, send
 from cw_snapshot.coordinator.standby.service import NODE
-from cw_snapshot.errors import CwError, InternalError, SystemFailedError
+from cw_snapshot.errors import CwError, InternalError, LimitError, SystemFailedError
 
 
 def _serve(caller: Caller) -> None:
     """Imports only what the request needs: the container can't exit before `ended` is answered."""
+    try:
+        claim(caller.request.kind, caller.container.owner)
+    except LimitError as error:
+        caller.tell(str(error))  # without `refused`, the standby asks again
+        return
     if caller.request.kind == "begin":
         from cw_snapshot.coordinator.standby.beginning import begin
 

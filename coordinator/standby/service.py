@@ -11,6 +11,8 @@ from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.coordinator.opening import repository_url
 from cw_snapshot.coordinator.records.standbys import builds_registry
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.shares.connections import Limits
+from cw_snapshot.coordinator.shares.slots import Limit
 from cw_snapshot.coordinator.state import make_private
 from cw_snapshot.snapshot.files.builds import BUILDS, Builds
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot
@@ -18,6 +20,13 @@ from cw_snapshot.snapshot.native import native_dir
 
 NODE = "CW_SNAPSHOT_AGENT_NODE"
 """Tells an attendant the name of its agent's node."""
+CONTAINER = Limit("connections of a container", 8)
+_KINDS = {"begin": "starting containers", "notice": "notices", "ended": "ending containers"}
+LIMITS = Limits(
+    {kind: Limit(f"{name} of an owner", 128, 256) for kind, name in _KINDS.items()},
+    lambda error: [f"note {error}".encode()],  # without `refused`, a standby asks again
+    container=CONTAINER,
+)
 
 
 def offer(folder: Path, settings: Settings, node: str | None) -> None:
@@ -27,7 +36,8 @@ def offer(folder: Path, settings: Settings, node: str | None) -> None:
     """
     repository_url(settings)
     environment = {**os.environ, **settings.to_environment(), NODE: node or ""}
-    local_socket.serve(folder / "standby.sock", "cw_snapshot.coordinator.standby.attendant", environment)
+    attendant = "cw_snapshot.coordinator.standby.attendant"
+    local_socket.serve(folder / "standby.sock", attendant, environment, LIMITS)
     _install(native_dir() / "cw-standby", folder / "cw-standby")
     Builds.offer(make_private(builds_registry(settings.state_dir)), folder, native_dir())
 

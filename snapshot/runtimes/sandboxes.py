@@ -35,7 +35,7 @@ def of_pid(pid: int) -> Container | None:
     """The sandbox of a process whose :func:`place` is not ours. None for a plain chroot, and for a process of
     the host as seen from a pod."""
     pid = _placeholder_of(pid) or pid
-    there, creator = place(pid), _creator(pid)
+    there, creator = place(pid), creator_of(pid)
     # The link gives the path from the root of the process's mount namespace.
     if creator is None and (os.readlink(f"/proc/{pid}/root") != "/" or _is_at(1, there)):
         return None
@@ -75,7 +75,7 @@ def _volumes(pid: int) -> tuple[Volume, ...]:
     return tuple(found)
 
 
-def _creator(pid: int) -> int | None:
+def creator_of(pid: int) -> int | None:
     """Who made the outermost user namespace between us and a process; an inner one may be the work of a
     subordinate uid. None if the process is in ours."""
     ours, uid = procfs.namespace(os.getpid(), "user"), None

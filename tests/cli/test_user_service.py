@@ -7,18 +7,15 @@ import os
 import socket
 import sys
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.cli import user_client, user_service
+from cw_snapshot.cli import user_client, user_limits, user_service
 from cw_snapshot.cli.main import main
 from cw_snapshot.cli.user_rules import Request, check
-from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.errors import CwError, ExitCode, UsageError
-from tests.engine import eventually
 
 
 @pytest.mark.parametrize(
@@ -62,9 +59,9 @@ def test_any_request_is_read_or_refused(words: object, environment: object, nois
 
 
 def test_a_request_has_a_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(user_service, "_LARGEST_REQUEST", 10)
+    monkeypatch.setattr(user_limits, "LARGEST_REQUEST", 10)
     ours, client = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    with ours, client, pytest.raises(UsageError, match="larger"):
+    with ours, client, pytest.raises(UsageError, match="size of a user's request"):
         client.send(user_client.REQUEST + bytes(11))
         user_service._receive(ours)
 
@@ -78,19 +75,30 @@ def test_a_client_that_reads_nothing_does_not_hold_a_take() -> None:
         assert user_service.Relay(ours, child, {reader: user_client.STDOUT}, may_wait=False).until_end() == 7
 
 
-def test_connections_are_limited(lasting: Path) -> None:
-    path, environment = lasting / "s", {**os.environ, "CW_SNAPSHOT_STATE_DIR": str(lasting / "state")}
-    local_socket.serve(path, user_service.__name__, environment, local_socket.Limits(each=1))
-    with pytest.raises(local_socket.SocketError, match="another agent"):
-        local_socket.serve(path, user_service.__name__, environment)
+@pytest.mark.parametrize(("may_wait", "size", "status"), [(True, 9 << 20, b"x3"), (False, 1 << 20, b"x0")])
+def test_a_client_that_stops_reading_is_given_up_and_told(
+    monkeypatch: pytest.MonkeyPatch, may_wait: bool, size: int, status: bytes
+) -> None:
+    monkeypatch.setattr(user_limits, "UNREAD_SECONDS", 0.1)
+    (reader, writer), (ours, client) = os.pipe(), socket.socketpair(type=socket.SOCK_SEQPACKET)
+    words, output = ["head", "-c", str(size), "/dev/zero"], [(os.POSIX_SPAWN_DUP2, writer, 1)]
+    child = os.posix_spawnp(words[0], words, os.environ, file_actions=output)
+    os.close(writer)
+    with client, os.fdopen(reader):
+        with ours:
+            relay = user_service.Relay(ours, child, {reader: user_client.STDOUT}, may_wait=may_wait)
+            relay.finish(relay.until_end())
+        *_, text, last = iter(lambda: client.recv(1 << 16), b"")
+    assert b"limit on time that a client reads nothing" in text and last == status
 
-    def answer() -> bytes:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as client:
-            client.connect(str(path))
-            client.shutdown(socket.SHUT_WR)
-            return b"".join(iter(lambda: client.recv(1 << 16), b""))
 
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as silent:
-        silent.connect(str(path))
-        assert not answer()
-    assert b"incomplete" in eventually("there is room again", answer)
+@pytest.mark.parametrize(
+    ("line", "kind"),
+    [
+        *((line, "waiting") for line in ("wait j", "logs -f j", "run --job-id al.j --wait x")),
+        *((line, "other") for line in ("logs j", "run --job-id al.j x --wait", "restore s")),
+        *(("take j", "take"), ("stop j", "stop"), ("status", "status"), ("ps", "status")),
+    ],
+)
+def test_which_slots_a_command_uses(line: str, kind: str) -> None:
+    assert user_limits.kind_of(line.split()[0], check(main, line.split(), ["al"], nodes=False)) == kind

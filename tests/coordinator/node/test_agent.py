@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.protocol.tls import COORDINATOR
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, from_text
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.shares import calls
 from cw_snapshot.snapshot.network import old_addresses
 
 
@@ -63,3 +64,16 @@ def test_a_full_disk_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     assert isinstance(error, RemoteError)
     assert "No space left" in error.message
     assert state.read_json(tmp_path / "epochs.json") is None
+
+
+def test_an_owners_operations_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(calls, "EACH", 1)
+    monkeypatch.setattr(old_addresses, "jobs_with_tables", list)
+    agent, alice = Agent("n1", Settings(state_dir=tmp_path)), {"via": "socket", "uid": 1001}
+    monkeypatch.setattr(agent, "admit", lambda *_: alice)
+    call: Any = Call()
+    begin = wire.Begin(epoch=1, operation="op", job="job", take=wire.BeginTake())
+    with agent.calls.answering("operate", alice):
+        (answer,) = agent.operate(iter([wire.ToNode(begin=begin)]), call)
+    assert "limit on operations of an owner" in from_text(answer.vote.json, "n1").message
+    assert Epochs(tmp_path / "epochs.json").begin("job/0", 1), "it took no turn"

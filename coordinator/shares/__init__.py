@@ -1,0 +1,1 @@
+"""How owners share a node: the agent's sockets and calls, and memory (docs/internals/shares.md)."""

@@ -1,0 +1,45 @@
+"""Limits on the calls that an agent answers at once for ordinary users and for containers."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from cw_snapshot.coordinator import acting
+from cw_snapshot.coordinator.records.owners import ROOT, of_uid
+from cw_snapshot.coordinator.shares.slots import Limit, Slots
+
+EACH, TOTAL = 64, 512
+_KINDS = {"operate": "operations", "end": "stops"}
+_UNLIMITED = {"describe", "settle", "answer", "notice", "lease", "guard"}
+"""Calls, and topics of `Ask`. They are short, and a node that refused them would seem to be dead."""
+
+
+class Calls:
+    """The calls under way in one agent. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._slots, self._lock = Slots(), threading.Lock()
+
+    @contextmanager
+    def answering(self, call: str, caller: Mapping[str, Any]) -> Iterator[None]:
+        """Count a call while it lasts, unless it is root's.
+
+        :param call: the method's name, or the topic of a question.
+        :raises LimitError: its owner has too many of that kind.
+        """
+        uid = acting.ordinary_user(caller)
+        owner = caller.get("owner", ROOT) if uid is None else of_uid(uid)
+        if owner == ROOT or call in _UNLIMITED:
+            yield
+            return
+        limit = Limit(f"{_KINDS.get(call, 'other calls')} of an owner on a node", EACH, TOTAL)
+        with self._lock:
+            self._slots.take(limit, owner)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._slots.give_back(limit, owner)

@@ -1,0 +1,229 @@
+"""Which connections to an agent's unix socket get a process, and when.
+
+A connection is *queued* until it has sent something; that costs only a descriptor. It is *opening* while its
+process reads the request. That process then claims a slot of the request's kind, and keeps it until it ends.
+So requests of one kind never hold what another kind needs, although the agent itself reads none of them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import selectors
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.owners import of_uid
+from cw_snapshot.coordinator.shares.slots import Limit, Rate, Slots
+from cw_snapshot.errors import LimitError
+from cw_snapshot.snapshot.kernel import procfs
+
+QUEUED = Limit("queued connections of a caller", 256, 1024, "start fewer at the same moment.")
+OPENING = Limit("requests of a caller that are being read", 16, 128)
+REQUEST_SECONDS = 30.0
+_CHANNEL = "CW_AGENT_SLOTS_FD"
+"""Names the descriptor on which a connection's process claims its slot."""
+_MESSAGE = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The limits of one socket."""
+
+    kinds: Mapping[str, Limit]
+    refusal: Callable[[LimitError], Sequence[bytes]]
+    """The packets that tell a client of a limit, whatever it has asked."""
+    rate: Rate | None = None
+    container: Limit | None = None
+    """For all connections of one container."""
+
+
+def too_late() -> LimitError:
+    fix = "run the command again; a client must send its request at once."
+    return LimitError("time for a request", f"{REQUEST_SECONDS:g} s", "no whole request yet", fix)
+
+
+def claim(kind: str, owner: str | None = None) -> None:
+    """In a connection's process, once: take a slot of a kind, until the process that the agent started ends.
+
+    :param owner: whose slot; None for the caller's.
+    :raises LimitError: there is none.
+    """
+    if (fd := os.environ.pop(_CHANNEL, None)) is None:  # an agent of an earlier release counts connections
+        return
+    with socket.socket(fileno=int(fd)) as agent:
+        agent.send(json.dumps([kind, owner]).encode())
+        if refusal := json.loads(agent.recv(_MESSAGE) or "null"):
+            raise LimitError(**refusal)
+
+
+def caller_of(pid: int, uid: int) -> str:
+    """Who is counted for a connection whose request is unread. Nobody may be able to pose as many: a user
+    namespace gives one user thousands of uids (subuid(5)), and a delegated cgroup any number of cgroups."""
+    from cw_snapshot.snapshot.runtimes.sandboxes import creator_of
+
+    if not pid:
+        return "out of sight"
+    if (maker := creator_of(pid)) is not None:
+        return of_uid(maker) if maker else _cgroups(pid)
+    space = procfs.namespace(pid, "pid")
+    return of_uid(uid) if space == procfs.our_space() else f"pid namespace {space}"
+
+
+def _cgroups(pid: int) -> str:
+    return os.fsdecode(Path(f"/proc/{pid}/cgroup").read_bytes())
+
+
+@dataclass(eq=False, slots=True)
+class _Connection:
+    client: socket.socket
+    caller: str
+    held: list[tuple[Limit, str]] = field(default_factory=list)
+    """The last one is that of its stage."""
+
+
+class Connections:
+    """Serves one listening socket.
+
+    :param command: runs for each connection, with its descriptor as a last argument.
+    :param identify: the pid, uid and gid of a connection's other end.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        limits: Limits,
+        identify: Callable[[socket.socket], tuple[int, int, int]],
+    ) -> None:
+        self._command, self._environment = command, environment
+        self._limits, self._identify = limits, identify
+        self._slots, self._events = Slots(), selectors.DefaultSelector()
+        self._silent: dict[_Connection, float] = {}
+        """Each with its deadline; the earliest first."""
+        self._ready: list[_Connection] = []
+
+    def serve(self, listener: socket.socket) -> None:
+        """Never returns. The processes are children of the calling thread."""
+        self._events.register(listener, selectors.EVENT_READ, partial(self._accept, listener))
+        while True:
+            deadline = next(iter(self._silent.values()), None)
+            for key, _ in self._events.select(None if deadline is None else deadline - time.monotonic()):
+                key.data()
+            while self._silent and self._silent[oldest := next(iter(self._silent))] <= time.monotonic():
+                self._stop_listening(oldest)
+                self._close(oldest, too_late())
+
+    def _accept(self, listener: socket.socket) -> None:
+        try:
+            client, _ = listener.accept()
+        except OSError:  # out of descriptors or memory
+            time.sleep(0.1)
+            return
+        one, limits = _Connection(client, ""), self._limits
+        try:
+            pid, uid, _ = self._identify(client)
+            one.caller = caller_of(pid, uid)
+            if limits.rate:
+                limits.rate.count(one.caller, time.monotonic())
+            if limits.container and pid:
+                self._take(one, limits.container, f"{uid} {procfs.namespace(pid, 'pid')} {_cgroups(pid)}")
+            self._take(one, QUEUED, one.caller)
+            self._events.register(client, selectors.EVENT_READ, partial(self._has_sent, one))
+        except LimitError as error:
+            self._close(one, error)
+        except (OSError, procfs.ProcessGoneError):
+            self._close(one)
+        else:
+            self._silent[one] = time.monotonic() + REQUEST_SECONDS
+
+    def _has_sent(self, one: _Connection) -> None:
+        self._stop_listening(one)
+        if self._slots.has_room(OPENING, one.caller):
+            self._start(one)
+        else:
+            self._ready.append(one)
+
+    def _start_ready(self) -> None:
+        for one in list(self._ready):
+            if self._slots.has_room(OPENING, one.caller):
+                self._ready.remove(one)
+                self._start(one)
+
+    def _start(self, one: _Connection) -> None:
+        self._advance(one, OPENING, one.caller)
+        try:
+            with ExitStack() as undo:
+                ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+                undo.enter_context(ours)
+                with one.client, theirs:
+                    process = subprocess.Popen(
+                        [*self._command, str(one.client.fileno())],
+                        env={**self._environment, _CHANNEL: str(theirs.fileno())},
+                        stdin=subprocess.DEVNULL,
+                        pass_fds=[one.client.fileno(), theirs.fileno()],
+                        start_new_session=True,
+                    )
+                undo.callback(process.wait)
+                undo.callback(process.kill)
+                ended = os.pidfd_open(process.pid)
+                undo.callback(os.close, ended)
+                for fd, handle in (
+                    (ours.fileno(), partial(self._claims, one, ours)),
+                    (ended, partial(self._ended, one, undo_later := ExitStack())),
+                ):
+                    self._events.register(fd, selectors.EVENT_READ, handle)
+                    undo.callback(self._forget, fd)
+                undo_later.push(undo.pop_all())
+        except OSError:  # out of descriptors, tasks or memory
+            self._close(one)
+
+    def _claims(self, one: _Connection, channel: socket.socket) -> None:
+        if channel.fileno() < 0:  # its process has ended in the same round
+            return
+        self._forget(channel.fileno())
+        with suppress(OSError, ValueError):
+            kind, owner = json.loads(channel.recv(_MESSAGE))
+            refusal = None
+            try:
+                if kind in self._limits.kinds:  # a later release may have more
+                    self._advance(one, self._limits.kinds[kind], owner or one.caller)
+            except LimitError as error:
+                refusal = error.fields
+            channel.send(json.dumps(refusal).encode())
+        self._start_ready()
+
+    def _ended(self, one: _Connection, resources: ExitStack) -> None:
+        resources.close()
+        self._close(one)
+        self._start_ready()
+
+    def _take(self, one: _Connection, limit: Limit, owner: str) -> None:
+        self._slots.take(limit, owner)
+        one.held.append((limit, owner))
+
+    def _advance(self, one: _Connection, limit: Limit, owner: str) -> None:
+        self._take(one, limit, owner)
+        self._slots.give_back(*one.held.pop(-2))
+
+    def _stop_listening(self, one: _Connection) -> None:
+        del self._silent[one]
+        self._forget(one.client.fileno())
+
+    def _forget(self, fd: int) -> None:
+        with suppress(KeyError):
+            self._events.unregister(fd)
+
+    def _close(self, one: _Connection, why: LimitError | None = None) -> None:
+        with suppress(OSError):
+            for packet in self._limits.refusal(why) if why else ():
+                one.client.send(packet, socket.MSG_DONTWAIT)
+        one.client.close()
+        while one.held:
+            self._slots.give_back(*one.held.pop())

@@ -1,0 +1,103 @@
+"""One memory budget for the buffers of all takes on a machine, which are separate processes.
+
+Each take keeps a locked file in the home of the work folders, with its owner and the bytes that it claims.
+The lock dies with the take. There is no common lock, so a take that hangs holds up no other.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+_PREFIX = "memory."
+_NUMBER = 8
+"""A file begins with the claim in so many bytes. Owner and budgets follow as JSON, and never change."""
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """What another take may be using."""
+
+    owner: str
+    budgets: Mapping[str, int]
+    """As it found them at its start, for each place that it runs in: its memory groups, and the machine."""
+    size: int
+
+
+def allowance(owner: str, budgets: Mapping[str, int], others: Sequence[Claim]) -> int:
+    """Bytes for one take. A budget is split evenly among owners, and an owner's part among their takes. What
+    others still claim beyond their part comes later.
+    """
+
+    def within(place: str) -> int:
+        there = [other for other in others if place in other.budgets]
+        budget = min([budgets[place], *(other.budgets[place] for other in there)])  # the same for all of them
+        owners = [owner, *(other.owner for other in there)]
+        fair = budget // len(set(owners)) // owners.count(owner)
+        return min(fair, budget - sum(other.size for other in there))
+
+    return max(0, min(map(within, budgets)))
+
+
+class MemoryShare:
+    """One take's claim, until :meth:`close` or the end of its process.
+
+    :param folder: only we can write it.
+    :raises OSError: it is full.
+    """
+
+    def __init__(self, folder: Path, owner: str, budgets: Mapping[str, int]) -> None:
+        self._owner, self._budgets, self._claimed = owner, budgets, 0
+        self._path = folder / f"{_PREFIX}{secrets.token_hex(8)}"
+        self._fd = os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o600)
+        try:
+            os.write(self._fd, bytes(_NUMBER) + json.dumps([owner, dict(budgets)]).encode())
+            fcntl.flock(self._fd, fcntl.LOCK_EX)
+            # Named only now, or it would look abandoned. With a descriptor, Python calls linkat(2).
+            os.link(f"/proc/self/fd/{self._fd}", self._path, src_dir_fd=self._fd)
+        except OSError:
+            os.close(self._fd)
+            raise
+
+    def renew(self, held: int) -> int:
+        """Returns the bytes that the take may use from now on. Never waits.
+
+        :param held: the most that it can hold until it has been told that.
+        """
+        allowed = self._allowance()
+        if allowed > self._claimed:  # claim, then look again: of two that grow at once, one sees the other
+            self._claim(max(allowed, held))
+            allowed = min(allowed, self._allowance())
+        self._claim(max(allowed, held))
+        return allowed
+
+    def close(self) -> None:
+        self._path.unlink(missing_ok=True)
+        os.close(self._fd)
+
+    def _claim(self, size: int) -> None:
+        os.pwrite(self._fd, size.to_bytes(_NUMBER), 0)
+        self._claimed = size
+
+    def _allowance(self) -> int:
+        return allowance(self._owner, self._budgets, list(self._others()))
+
+    def _others(self) -> Iterator[Claim]:
+        for path in self._path.parent.glob(f"{_PREFIX}*"):
+            if path == self._path:
+                continue
+            with suppress(FileNotFoundError), path.open("rb") as file:
+                try:
+                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    data = file.read()
+                    owner, budgets, *_ = json.loads(data[_NUMBER:])
+                    yield Claim(owner, budgets, int.from_bytes(data[:_NUMBER]))
+                else:
+                    path.unlink()

@@ -1,0 +1,71 @@
+"""Count what each owner holds, and how often each asks."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+
+from cw_snapshot.errors import LimitError
+
+_MINUTE = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Limit:
+    """How many of one kind may be held at once. An owner who holds none always gets one."""
+
+    name: str
+    each: int
+    total: int | None = None
+    """Of all owners together."""
+    fix: str = "try again when one of them has ended."
+
+
+class Slots:
+    """What is held. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._held: Counter[tuple[Limit, str]] = Counter()
+        self._totals: Counter[Limit] = Counter()
+
+    def has_room(self, limit: Limit, owner: str) -> bool:
+        held = self._held[limit, owner]
+        return not held or (held < limit.each and (limit.total is None or self._totals[limit] < limit.total))
+
+    def take(self, limit: Limit, owner: str) -> None:
+        """:raises LimitError: there is no room."""
+        if not self.has_room(limit, owner):
+            if (held := self._held[limit, owner]) >= limit.each:
+                raise LimitError(limit.name, str(limit.each), str(held + 1), limit.fix)
+            found = f"{self._totals[limit] + 1} of all owners together, {held + 1} of them yours"
+            raise LimitError(limit.name, str(limit.total), found, limit.fix)
+        self._held[limit, owner] += 1
+        self._totals[limit] += 1
+
+    def give_back(self, limit: Limit, owner: str) -> None:
+        self._totals[limit] -= 1
+        self._held[limit, owner] -= 1
+        if not self._held[limit, owner]:
+            del self._held[limit, owner]
+
+
+class Rate:
+    """A token bucket for each owner, which holds one minute's requests. Not thread-safe."""
+
+    def __init__(self, name: str, per_minute: int) -> None:
+        self._name, self._per_minute = name, per_minute
+        self._buckets: dict[str, tuple[float, float]] = {}
+        """Tokens, and when they were counted; the oldest first."""
+
+    def count(self, owner: str, now: float) -> None:
+        """:raises LimitError: the owner asks too often. That request does not count."""
+        while self._buckets and self._buckets[oldest := next(iter(self._buckets))][1] < now - _MINUTE:
+            del self._buckets[oldest]  # it is full again
+        tokens, then = self._buckets.pop(owner, (self._per_minute, now))
+        tokens = min(self._per_minute, tokens + (now - then) * self._per_minute / _MINUTE)
+        self._buckets[owner] = (tokens - 1 if tokens >= 1 else tokens, now)
+        if tokens < 1:
+            fix = (
+                "ask less often; `cw-snapshot wait` needs no polling. An administrator can raise the setting."
+            )
+            raise LimitError(self._name, f"{self._per_minute} a minute", "more requests", fix)

@@ -1,0 +1,1 @@
+"""How owners share a node."""
