@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import json
 import os
 import struct
 import time
@@ -15,6 +16,7 @@ from typing import Any
 from cw_snapshot.snapshot import platform_facts, privileges
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.files.access import wanted
 from cw_snapshot.snapshot.files.place_evidence import Place
 from cw_snapshot.snapshot.files.records import FileRecord, directories
 from cw_snapshot.snapshot.files.use import locks
@@ -83,6 +85,8 @@ class RootFacts:
     tmpdir: str
     cgroups: groups.Groups = groups.Groups()  # noqa: RUF009 (frozen)
     """In case it ends right after the pause."""
+    given: tuple[str, ...] = ()
+    """The standard streams that root has opened for it."""
 
 
 def root_facts(root: Member) -> RootFacts:
@@ -95,7 +99,23 @@ def root_facts(root: Member) -> RootFacts:
         began = min(began, int(_variable(stat.ppid, BEGAN)))
     uid = int(procfs.status(root.pid)["Uid"].split()[0])
     tmpdir = _variable(root.pid, "TMPDIR") or "/tmp"
-    return RootFacts(stat.session != root.pid, stdio, began, uid, tmpdir, groups.of_processes([root.pid]))
+    given = wanted.given_streams(stdio, _init_line(stat.ppid), _variable(stat.ppid, wanted.GIVEN_VARIABLE))
+    cgroups = groups.of_processes([root.pid])
+    return RootFacts(stat.session != root.pid, stdio, began, uid, tmpdir, cgroups, tuple(given))
+
+
+def init_variables(metadata: Mapping[str, Any], given: Iterable[str]) -> dict[str, str]:
+    """What a restored job's cw-init keeps for :func:`root_facts`."""
+    return {BEGAN: str(metadata.get("began", "")), wanted.GIVEN_VARIABLE: json.dumps(sorted(given))}
+
+
+def _init_line(pid: int) -> list[str] | None:
+    """The command line of a cw-init; None for another process."""
+    line = words(procfs.PROC / str(pid) / "cmdline")
+    with suppress(procfs.ProcessGoneError):
+        if line and Path(line[0]).name == "cw-init" and procfs.status(pid)["Uid"].split()[0] == "0":
+            return line
+    return None
 
 
 def _variable(pid: int, name: str) -> str:
@@ -149,6 +169,8 @@ def metadata(
         "places": [p.to_json() for p in places],
         "sockets": sockets(folder),
         "stdio": dict(root.stdio),
+        wanted.GIVEN: list(root.given),
+        wanted.KEY: wanted.of_others(folder),
         **held.to_metadata(held.of_images(folder, root.cgroups, [m.pid for m in tree.living])),
     }
 

@@ -145,6 +145,8 @@ _TREE: Shape = {
         "*": lambda _: True,
     },
     "stdio": dict.fromkeys(("0?", "1?", "2?"), _text),
+    "given_streams?": [_text],
+    "opens?": {"*": lambda found: _number(found) and found in range(8)},
     "container?": {
         **dict.fromkeys(("runtime", "id", "name", "image", "image_digest", "pod", "namespace"), _text),
         "uid": _id,

@@ -29,8 +29,10 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.criu.options import restore_options
 from cw_snapshot.snapshot.criu.session import CriuSession
-from cw_snapshot.snapshot.describe import BEGAN
+from cw_snapshot.snapshot.describe import init_variables
 from cw_snapshot.snapshot.descriptors import locks, needs, node, posix_locks
+from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.access.wanted import given_of
 from cw_snapshot.snapshot.files.restore import PourFile
 from cw_snapshot.snapshot.files.rules import Decision, FilePolicy
 from cw_snapshot.snapshot.files.sink import FileSink
@@ -120,6 +122,8 @@ class NodeRestore:
         self._until, self._inherited = until, inherited
         self._user = user
         self._trust = trust
+        self._metadata, given = metadata, given_of(metadata, by_pid=user is None)
+        self._access = OwnerAccess(self._landing.root, self.owner, given, log, trust=trust)
         self._describe(metadata)
         self._number = number
         self._pids: dict[int, int] = {}
@@ -148,7 +152,7 @@ class NodeRestore:
 
     def _describe(self, metadata: Mapping[str, Any]) -> None:
         self._metadata = metadata
-        self._files = RestoredFiles(metadata, self._landing.root, self._builds, self._old)
+        self._files = RestoredFiles(metadata, self._access, self._builds, self._old)
         self._kernel = RestoredKernelFiles(metadata, self._landing.root, self.owner, trust=self._trust)
         self.tuning = RestoredTuning(metadata, self._giver)
 
@@ -232,7 +236,7 @@ class NodeRestore:
         self.launched, self._session, self._images_fd = self._landing.start_restorer(
             self._criu,
             self.images,
-            environment={BEGAN: str(self._metadata.get("began", ""))},
+            environment=init_variables(self._metadata, self._access.given),
             log=self._output,
             status=self._status,
             last_pid=floor(skeleton.used_pids(self.images), procfs.pid_max()),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,6 +10,8 @@ from typing import Any
 from cw_snapshot.snapshot import mended_images
 from cw_snapshot.snapshot.descriptors import locks as held_locks
 from cw_snapshot.snapshot.files import ghosts, place_evidence, place_restore, projected, watches
+from cw_snapshot.snapshot.files.access import wanted
+from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.changes_format import KEY
 from cw_snapshot.snapshot.files.changes_restore import RestoredChanges
 from cw_snapshot.snapshot.files.libraries import RestoredLibraries
@@ -20,7 +22,8 @@ from cw_snapshot.snapshot.files.rules import Act, Decision, FilePolicy
 from cw_snapshot.snapshot.files.survey import decide_all, outputs_of, refuse_if_needed
 from cw_snapshot.snapshot.files.use import locks
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root, as_its_user, as_ourselves
+from cw_snapshot.snapshot.kernel.credentials import as_ourselves
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
 from cw_snapshot.snapshot.libraries.restore import OldLibraries
 from cw_snapshot.snapshot.unix import collectors
@@ -29,16 +32,17 @@ from cw_snapshot.snapshot.unix import collectors
 class RestoredFiles:
     """Call the methods in the order they are defined.
 
-    :param root: the root folder that the job will have.
+    :param access: the job's owner, and the root folder that the job will have.
     :param builds: the registry of standby folders, as for :meth:`.files.builds.Builds.offer`.
     :param old: the copies of libraries, which a move keeps from one skeleton to the next.
     """
 
     def __init__(
-        self, metadata: Mapping[str, Any], root: Root, builds: Path | None, old: OldLibraries
+        self, metadata: Mapping[str, Any], access: OwnerAccess, builds: Path | None, old: OldLibraries
     ) -> None:
         self._old = old
-        self._root = root
+        self._access = access
+        self._root = root = access.root
         self._metadata = metadata
         self._redirect_to: Path | None = None
         self._collectors: dict[int, bytes] = {}
@@ -67,8 +71,9 @@ class RestoredFiles:
         if isinstance(self._root, ContainerRoot) and KEY in self._metadata:
             self._changes = RestoredChanges(self._metadata, self._root, policy)
             self.findings = self._changes.plan()
+            self._access.carried = self._changes.held
         records = [r for r in self.records if not (self._libraries and r.id in self._libraries.supplied)]
-        self.decisions = decide_all(
+        found = decide_all(
             [r for r in records if not (self._changes and r.path in self._changes.held)],
             policy,
             redirect_to=redirect_to,
@@ -77,12 +82,21 @@ class RestoredFiles:
             root=self._root,
             locked=self._metadata.get(locks.KEY),
         )
-        if self._root == ROOT:
-            self.decisions = self._old.amend(self.decisions)
-        self.place_decisions = place_restore.decide_all(self.places, self._root)
-        decisions = [*self.decisions, *self.place_decisions]
-        refuse_if_needed(decisions)
+        refuse_if_needed(decisions := self.settle(found))
         return decisions
+
+    def settle(self, found: Sequence[Decision], *, only_changes: bool = False) -> list[Decision]:
+        """Complete the decisions about files with those about libraries, places and the owner's rights.
+
+        :param only_changes: leave the rights to unchanged files to :meth:`opened`.
+        """
+        access = self._access
+        found = self._old.amend(found) if self._root == ROOT else found
+        self.decisions = access.amend(found, self._redirect_to, only_changes=only_changes)
+        places = place_restore.decide_all(self.places, self._root, access.who.uid if access.who else 0)
+        self.place_decisions = access.amend(places, only_changes=True)
+        opens = {} if only_changes else self._metadata.get(wanted.KEY, {})
+        return [*self.decisions, *self.place_decisions, *access.refusals(opens)]
 
     @property
     def made(self) -> list[FileRecord]:
@@ -101,18 +115,22 @@ class RestoredFiles:
 
         :param tree: its number in the job.
         """
-        root = self._root
+        root, access = self._root, self._access
+        if access.who and wanted.KEY not in self._metadata:  # an older snapshot's plan knows only its files
+            refuse_if_needed(access.refusals(wanted.of_others(images)))
 
         def from_store(record: FileRecord, target: int) -> None:
             with as_ourselves():
                 pour(record, target)
 
-        def change() -> dict[int, ImageEdit]:
-            place_restore.make(self.places, self.place_decisions, notes, root)
-            to = self._redirect_to
-            return apply(
-                self.decisions, pour=from_store, redirect_to=to, tag=tag, notes=notes, own=own, root=root
+        def change(*, theirs: bool) -> dict[int, ImageEdit]:
+            files, places = (
+                [d for d in decisions if d.act not in (Act.USE, Act.OLD_COPY) and access.makes(d) == theirs]
+                for decisions in (self.decisions, self.place_decisions)
             )
+            place_restore.make(self.places, places, notes, root)
+            to = self._redirect_to
+            return apply(files, pour=from_store, redirect_to=to, tag=tag, notes=notes, own=own, root=root)
 
         edits = self._libraries.supply(pour) if self._libraries else {}
         if self._changes:
@@ -122,7 +140,7 @@ class RestoredFiles:
         ghosts.set_apart(images, tree)
         self._ghosts = ghosts.names(images, root)
         ghosts.remove(self._ghosts, root)  # left by a killed restore
-        edit_images(images, edits | as_its_user(root, change))
+        edit_images(images, edits | change(theirs=False) | access.call(lambda: change(theirs=True)))
         self._old.supply(self.decisions, pour, images)
         notes += mended_images.before_restore(images, root)
         self._stand_ins = watches.stand_ins(images, root)
@@ -133,7 +151,7 @@ class RestoredFiles:
 
     def opened(self, images: Path) -> OpenedFiles:
         """Check the names just before criu opens them."""
-        return OpenedFiles(images, self.records, self._root)
+        return OpenedFiles(images, self.records, self._access)
 
     def reconnect(self, images: Path, pids: Mapping[int, int]) -> list[str]:
         """When criu has made the tasks; see :func:`.unix.collectors.reconnect`."""

@@ -16,6 +16,7 @@ from cw_snapshot.snapshot.files import evidence as file_evidence
 from cw_snapshot.snapshot.files import libraries, place_evidence
 from cw_snapshot.snapshot.files import linked as linked_files
 from cw_snapshot.snapshot.files import records as file_records
+from cw_snapshot.snapshot.files.access import wanted
 from cw_snapshot.snapshot.files.carried import CarriedBytes
 from cw_snapshot.snapshot.files.changes_take import TakenChanges
 from cw_snapshot.snapshot.files.survey import outputs_of
@@ -28,7 +29,7 @@ from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.tree import Member, Tree
 from cw_snapshot.snapshot.libraries.restore import lacks_folder
 from cw_snapshot.snapshot.libraries.take import LibraryBytes, TakenLibraries
-from cw_snapshot.snapshot.preflight import restorability
+from cw_snapshot.snapshot.preflight import access_findings, restorability
 
 
 class TakenFiles:
@@ -53,6 +54,7 @@ class TakenFiles:
         self._held: list[file_records.FileRecord] = []
         """The job's files that come with the container's changes, and need no other evidence."""
         self._locked: list[str] = []
+        self._opens: dict[str, int] = {}
         self.is_own_folder: dict[str, bool] = {}
         """What is known of the temporary folders; see :class:`TemporaryFolders`."""
         self.records: list[file_records.FileRecord] = []
@@ -108,6 +110,7 @@ class TakenFiles:
             r for r in self._evidence.records if r.carried and not r.our_launcher and r.path not in outputs
         ]
         self._findings += privileges.findings(images, carried, job.uid)
+        self._opens = wanted.of_others(images)
         if not (self._changes and isinstance(self._root, ContainerRoot)):
             return self._evidence.carried
         self._findings += restorability.about_deleted(images, self._root)
@@ -128,6 +131,7 @@ class TakenFiles:
         found = restorability.findings(
             needed, self.places, self._root, job, self._locked, goes_on=self._goes_on
         )
+        found += access_findings.findings(self.records, self._opens, self._root, job)
         if self._changes:
             self.records += self._held
             found += self._changes.findings() + restorability.about_changed(self._held)

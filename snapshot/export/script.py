@@ -13,6 +13,7 @@ from typing import Any
 
 from cw_snapshot.snapshot import privileges
 from cw_snapshot.snapshot.descriptors import needs
+from cw_snapshot.snapshot.export import access
 from cw_snapshot.snapshot.files import place_evidence
 from cw_snapshot.snapshot.files.place_evidence import Need
 from cw_snapshot.snapshot.files.records import FileRecord, leading
@@ -71,6 +72,23 @@ direct() {{
 # trusted WHAT: more than the job's owner may do.
 trusted() {{
     [ "${{TRUST:-}}" = 1 ] || fail "$1; if you trust whoever wrote this snapshot, set TRUST=1"
+}}
+
+# may UID TEST PATH...: the job's owner owns those that exist, or passes this test(1) on them.
+may() {{
+    uid=$1 how=$2 && shift 2
+    for path; do shift && {{ [ ! -e "$path" ] || set -- "$@" "$path"; }}; done
+    if gid=$(id -g "$uid" 2>/dev/null); then groups=--init-groups; else gid=65534 groups=--clear-groups; fi
+    found=$(setpriv --reuid="$uid" --regid="$gid" "$groups" -- /bin/sh -c \\
+        'for path; do [ -O "$path" ] || [ "$0" "$path" ] || printf " %s" "$path"; done' "$how" "$@")
+    [ -z "$found" ] || trusted "uid $uid may not open (test $how):$found"
+}}
+
+# may_make UID PATH: if it is gone, the job's owner could make it.
+may_make() {{
+    above=$2
+    while [ ! -e "$above" ] && [ -n "$above" ]; do above=${{above%/*}}; done
+    [ "$above" = "$2" ] || {{ may "$1" -w "$above/" && may "$1" -x "$above/"; }}
 }}
 
 # unchanged COPY FILE: what the snapshot carries must be as it was, or gone.
@@ -246,6 +264,7 @@ def _file_lines(tree: PlainTree) -> list[str]:
     checks = [shlex.join(["trusted", line]) for line in tree.privileges]
     checks += [shlex.join(["collector", path]) for path in tree.collectors]
     checks += _owner_lines(files, places)
+    checks += access.lines(tree.metadata, tree.files, places, tree.owner)
     checks += [
         f"[ -e {shlex.quote(file.path)} ] || "
         + shlex.join(["fail", f"the job holds {file.path}, which is not here"])

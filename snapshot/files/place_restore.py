@@ -17,6 +17,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.place_evidence import Need, Place
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.rules import Act, Decision
+from cw_snapshot.snapshot.kernel.credentials import set_owner_and_mode
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root, viewer
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, hold, look, resolve
 from cw_snapshot.snapshot.network.socket_peers import unix_listeners
@@ -55,15 +56,18 @@ def _lost(place: Place) -> str:
     return f", and {place.entries} file(s) that it had are not in the snapshot" if place.entries else ""
 
 
-def decide_all(places: Iterable[Place], root: Root = ROOT) -> list[Decision]:
-    """Decide about every place; nothing is changed."""
+def decide_all(places: Iterable[Place], root: Root = ROOT, owner: int = 0) -> list[Decision]:
+    """Decide about every place; nothing is changed.
+
+    :param owner: the job's. An earlier restore may have made another user's place in that name.
+    """
     listeners = unix_listeners(viewer(root))
     decisions = []
     for place in places:
         try:
             now = look(place.path, root)
             act, why = decide(place, now.st_mode, busy=place.path in listeners)
-            if place.mode and now.st_uid not in (0, place.uid):
+            if place.mode and now.st_uid not in (0, place.uid, owner):
                 act, why = Act.REFUSE, f"it belongs to uid {now.st_uid}, and belonged to uid {place.uid}"
         except FileNotFoundError:
             act, why = decide(place, None)
@@ -83,14 +87,12 @@ def make(places: Sequence[Place], decisions: Sequence[Decision], notes: list[str
 
     :param notes: receives a line for each place immediately, because the next one may fail.
     """
-    maker = root.user[0] if isinstance(root, ContainerRoot) and root.user else os.geteuid()
     decided = {decision.record.path: decision for decision in decisions}
     for place in sorted(places, key=lambda place: place.path):  # folders before what is in them
-        decision = decided[place.path]
-        if decision.act is Act.CREATE:
+        if (decision := decided.get(place.path)) and decision.act is Act.CREATE:
             path = Path(place.path)
             with hold(path.parent, root, make=0o755) as parent, suppress(FileExistsError):
-                _make_one(place, parent.fd, path.name, maker)
+                _make_one(place, parent.fd, path.name)
                 notes.append(f"made {place.path} again; {decision.why}")
 
 
@@ -125,7 +127,7 @@ def resolve_socket_names(folder: Path, root: ContainerRoot) -> None:
     images.store(path, entries)
 
 
-def _make_one(place: Place, parent: int, name: str, maker: int) -> None:
+def _make_one(place: Place, parent: int, name: str) -> None:
     if place.need is Need.FIFO:
         os.mkfifo(name, 0o600, dir_fd=parent)
         flags = os.O_RDWR | os.O_NONBLOCK
@@ -135,9 +137,8 @@ def _make_one(place: Place, parent: int, name: str, maker: int) -> None:
     made = os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
     try:
         now = os.fstat(made)
-        if now.st_uid != maker or not (stat.S_ISFIFO(now.st_mode) or os.listdir(made) == []):
+        if now.st_uid != os.geteuid() or not (stat.S_ISFIFO(now.st_mode) or os.listdir(made) == []):
             raise OSError(errno.ESTALE, "it was replaced while it was being created", place.path)
-        os.fchown(made, place.uid, place.gid)
-        os.fchmod(made, place.mode or 0o700)
+        set_owner_and_mode(made, place.uid, place.gid, place.mode or 0o700)
     finally:
         os.close(made)

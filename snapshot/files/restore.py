@@ -20,6 +20,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.rules import Act, Decision
 from cw_snapshot.snapshot.files.survey import FilesDifferError, foreign, redirected, same_prefix
+from cw_snapshot.snapshot.kernel.credentials import acting_as, reopen, set_owner_and_mode
 from cw_snapshot.snapshot.kernel.roots import Root
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, Held, exists, hold, look
 
@@ -70,7 +71,7 @@ def apply(
         if record.path not in done:
             done.add(record.path)
             notes += _change(decision, moved or Path(record.path), pour, tag, root)
-        edits[record.id] = ImageEdit(name=str(moved)) if moved else ImageEdit(any_size=True)
+        edits[record.id] = ImageEdit(str(moved), bool(acting_as())) if moved else ImageEdit(any_size=True)
         if decision.act is Act.KEEP:
             end = look(record.path, root).st_size if record.pos >= record.size else None
             edits[record.id] = ImageEdit(any_size=True, pos=end)
@@ -106,7 +107,8 @@ def _change(decision: Decision, path: Path, pour: PourFile, tag: str, root: Root
             with _regular(root, record.path, record, decision.inode) as file:
                 private = replace(record, mode=0o600, mtime_ns=0)
                 create(root, saved, private, partial(_copy, file, record.size, file.stat.st_size))
-                os.truncate(file.path, record.size)
+                with os.fdopen(reopen(file.fd, os.O_WRONLY), "wb") as cut:
+                    cut.truncate(record.size)
             yield f"cut {path} back to {record.size} bytes, the tail is in {saved}"
         case Act.REWRITE:
             # A new file: another process that has the old one mapped must not see it change.
@@ -151,7 +153,7 @@ def _copy_head(root: Root, source: str, record: FileRecord, target: int) -> None
 
 
 def _copy(file: Held, start: int, end: int, target: int) -> None:
-    with file.path.open("rb", buffering=0) as source:
+    with os.fdopen(reopen(file.fd, os.O_RDONLY), "rb", buffering=0) as source:
         while start < end:
             if not (count := os.sendfile(target, source.fileno(), start, end - start)):
                 raise OSError(errno.EIO, "it shrank while it was copied", os.readlink(file.path))
@@ -178,8 +180,7 @@ def create(root: Root, path: Path, record: FileRecord, fill: _Fill, aside: str =
             fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             try:
                 fill(fd)
-                os.fchown(fd, record.uid, record.gid)
-                os.fchmod(fd, stat.S_IMODE(record.mode))
+                set_owner_and_mode(fd, record.uid, record.gid, stat.S_IMODE(record.mode))
                 if record.mtime_ns:
                     os.utime(fd, ns=(record.mtime_ns, record.mtime_ns))
             finally:

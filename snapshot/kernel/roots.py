@@ -11,9 +11,8 @@ import ctypes
 import os
 import struct
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
@@ -103,16 +102,6 @@ def act_as(uid: int, gid: int, groups: Sequence[int]) -> None:
     _set_ids(uid, gid)
     if failed or _set_ids(uid, gid) != (uid, gid):  # setfsuid(2) reports no errors
         raise PermissionError(f"acting as uid {uid} needs CAP_SETUID and CAP_SETGID")
-
-
-@contextmanager
-def as_ourselves() -> Iterator[None]:
-    """Within :func:`as_its_user`, have our own permissions for a while."""
-    before = _set_ids(os.geteuid(), os.getegid())
-    try:
-        yield
-    finally:
-        _set_ids(*before)
 
 
 def _set_ids(uid: int, gid: int) -> tuple[int, int]:

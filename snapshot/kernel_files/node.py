@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
-import pwd
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 
-from cw_snapshot.snapshot.kernel import rights
+from cw_snapshot.snapshot.kernel import credentials
 from cw_snapshot.snapshot.kernel.mounts import visible_to
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, hold, look
@@ -34,14 +34,10 @@ class ThisNode:
         return groups.of_processes([self._member])
 
     @cached_property
-    def _user(self) -> tuple[int, set[int]]:
+    def _user(self) -> credentials.Credentials | None:
         if isinstance(self._root, ContainerRoot):
-            has = rights.of_process(self._root.pid)
-            return has.uid, {has.gid, *has.groups}
-        with suppress(KeyError):
-            entry = pwd.getpwuid(self._owner)
-            return self._owner, set(os.getgrouplist(entry.pw_name, entry.pw_gid))
-        return self._owner, set()
+            return credentials.of_container(self._root)
+        return credentials.of_account(self._owner) if self._owner else None
 
     def _root_for(self, path: str) -> Root:
         """We have no pid in the job's /proc."""
@@ -55,17 +51,19 @@ class ThisNode:
         return ""
 
     def why_denied(self, path: str, *, writes: bool) -> str:
-        """Both file systems go by the mode alone."""
-        (uid, gids), root = self._user, self._root_for(path)
-        try:
-            with hold(path, root) as held:
+        user = self._user
+
+        def ask() -> None:
+            with hold(path, self._root_for(path)) as held:
                 if writes and os.fstatvfs(held.fd).f_flag & os.ST_RDONLY:
-                    return "it is mounted read-only"
-            steps = [(folder, os.X_OK) for folder in Path(path).parents]
-            for step, wanted in [*steps, (Path(path), os.W_OK if writes else os.R_OK)] if uid else ():
-                seen = look(step, root)
-                if not seen.st_mode >> (6 if seen.st_uid == uid else 3 * (seen.st_gid in gids)) & wanted:
-                    return f"uid {uid} may not {'write to' if writes else 'read'} it"
+                    raise OSError(errno.EROFS, "it is mounted read-only")
+                if user:
+                    credentials.require(held.fd, os.W_OK if writes else os.R_OK)
+
+        try:
+            credentials.call_as(user, ask)
+        except PermissionError:
+            return f"uid {user.uid if user else 0} may not {'write to' if writes else 'read'} it"
         except OSError as error:
             return str(error.strerror)
         return ""

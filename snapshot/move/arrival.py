@@ -16,7 +16,6 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import privileges
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.descriptors import needs, node
-from cw_snapshot.snapshot.files import place_restore
 from cw_snapshot.snapshot.files.place_evidence import Need
 from cw_snapshot.snapshot.files.restore import backup_name
 from cw_snapshot.snapshot.files.rules import Act
@@ -58,9 +57,7 @@ class _Rebuild(NodeRestore):
         cargo.write_images(self.images)
         files.carried |= cargo.carried
         decisions = files.decide(self._files.records, self._metadata, running=running)
-        self._files.decisions = self._old.amend(decisions)
-        self._files.place_decisions = place_restore.decide_all(self._files.places)
-        refuse_if_needed([*self._files.decisions, *self._files.place_decisions])
+        refuse_if_needed(self._files.settle(decisions, only_changes=not running))
         new = [d.record for d in self._files.decisions if d.creates and not d.record.our_launcher]
         self._need_trust(privileges.of_plan(self._metadata, new, self.owner))
         if running:  # else prepare() does it

@@ -33,6 +33,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.tree import Tree, root_folder
 from cw_snapshot.snapshot.kernel.trusted_paths import ForeignLinkError, hold, look
+from cw_snapshot.snapshot.preflight import access_findings
 from cw_snapshot.snapshot.runtimes import finding
 
 _IDLE_SQLITE = "database:idle"
@@ -193,6 +194,7 @@ def foreseen(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> list[Finding]
             folder = procfs.PROC / str(member.pid) / "cwd"
             if folder.stat().st_nlink:
                 places.append(Place(os.readlink(folder), Need.FOLDER))
+    found = access_findings.findings(files, {place.path: os.X_OK for place in places}, root, facts)
     mappings = {record.path: record for record in files if record.mapped}
     files = [mappings.get(record.path, record) for record in files]
     in_memory = tmpfs_below(root)
@@ -208,7 +210,7 @@ def foreseen(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> list[Finding]
             [r for r in files if not own.cover(r.path)],
             [p for p in places if not own.cover(p.path)],
         )
-    found = findings(files, places, root, facts, locked, goes_on=goes_on) + folders.findings
+    found += findings(files, places, root, facts, locked, goes_on=goes_on) + folders.findings
     return [f for f in found if f.code != NOT_RESTORABLE]  # a running job keeps changing
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -90,3 +91,22 @@ def test_a_sandbox_gets_no_file_that_its_user_cannot_open(
     new = start(bubblewrap, WAITS, f"{folder}:/data")
     assert "/data: uid 1000 may not open it" in engine.run(*into(new)).err
     assert new.exec("ls", "-A", "/tmp") == ""
+
+
+def test_a_container_gets_no_file_of_a_volume_that_it_cannot_open(
+    engine: Engine, podman: Podman, tmp_path: Path
+) -> None:
+    """Its groups count, and so do its capabilities."""
+    (data := tmp_path / "data").mkdir(mode=0o755)
+    (log := data / "team.log").touch()
+    os.chown(log, 1, 77)
+    log.chmod(0o660)
+    job, volume = ["sh", "-c", 'exec "$@" 7>>/data/team.log', "sh", *JOB[2:], "", "/tmp"], f"{data}:/data"
+    bare = ["--cap-drop=all"]
+    save(engine, start(podman, job, volume, options=[*bare, "--group-add=77"]))
+    refused = engine.run(*into(start(podman, WAITS, volume, options=bare)), "--plan")
+    assert refused.code == 3 and "/data/team.log: uid 0 may not open it for writing" in refused.err
+    engine.ok(*into(new := start(podman, WAITS, volume, options=[*bare, "--cap-add=dac_override"])))
+    counts(new)
+    engine.stop("job")
+    engine.ok(*into(start(podman, WAITS, volume, options=[*bare, "--group-add=77"])), "--plan")

@@ -1,0 +1,45 @@
+"""The lines of `restore.sh` that ask the kernel what the job's owner may open and create.
+
+The script checks names before it starts criu; :mod:`..files.access.owner` has the rule and its exceptions.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import stat
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.files.access import wanted
+from cw_snapshot.snapshot.files.place_evidence import Place
+from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord
+
+_TESTS = {os.R_OK: "-r", os.W_OK: "-w", os.X_OK: "-x"}
+_PATHS_A_LINE = 256
+
+
+def lines(
+    metadata: Mapping[str, Any], files: Sequence[FileRecord], places: Sequence[Place], owner: int
+) -> Iterator[str]:
+    """Calls of `may` and `may_make`; none for root's job."""
+    if not owner:
+        return
+    # An older snapshot names no log; it is the root's output.
+    given = {*metadata.get(wanted.GIVEN, metadata["stdio"].values())}
+    ours = {r.path for r in files if r.our_launcher or OLD_COPY.match(r.path)}
+    opens = dict(metadata.get(wanted.KEY, {}))
+    for record in files:
+        only_runs = record.build_id and record.mode & (stat.S_IROTH | stat.S_IXOTH) == stat.S_IXOTH
+        opens[record.path] = opens.get(record.path, 0) | (os.X_OK if only_runs else wanted.of_record(record))
+    ours |= {p.path for p in places if opens.get(p.path) == os.X_OK and not (p.uid or p.mode & 0o011)}
+    for bit, test in _TESTS.items():
+        paths = [path for path, bits in opens.items() if bits & bit and path not in given | ours]
+        for at in range(0, len(paths), _PATHS_A_LINE):
+            yield shlex.join(["may", str(owner), test, *paths[at : at + _PATHS_A_LINE]])
+    made = [p.path for p in places if p.volatile and p.made]
+    made += [r.path for r in files if r.carried or (r.writable and r.append)]
+    above = {str(folder) for path in given | ours for folder in Path(path).parents}
+    for path in sorted(set(made) - given - ours - above):
+        yield shlex.join(["may_make", str(owner), path])

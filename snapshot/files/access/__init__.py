@@ -1,0 +1,1 @@
+"""Keeping a restore to what the job's owner could open, create and change now."""

@@ -1,0 +1,202 @@
+"""Asking the kernel what a job's owner may do with the job's files, and doing it as the owner.
+
+criu opens files as root. Without this, a job would get whatever has the name of one of its files by then.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TypeVar
+
+from cw_snapshot.snapshot.files.access import wanted as uses
+from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord
+from cw_snapshot.snapshot.files.rules import Act, Decision
+from cw_snapshot.snapshot.files.survey import redirected
+from cw_snapshot.snapshot.kernel import credentials
+from cw_snapshot.snapshot.kernel.credentials import Credentials, as_ourselves
+from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.trusted_paths import Held, hold
+
+_T = TypeVar("_T")
+_DENIED = (errno.EACCES, errno.EPERM, errno.EROFS)
+_HOW = {os.W_OK: " for writing", os.R_OK | os.W_OK: " for reading and writing"}
+
+
+class DeniedError(Exception):
+    """The owner may not do something with a path. The text says what, and why."""
+
+
+class OwnerAccess:
+    """The owner of a job that has, or will have, this root folder.
+
+    :param uid: the owner, outside containers. In one, the rights of its process count.
+    :param given: the standard streams that root has opened for the job, outside containers.
+    :param log: the job's log in the state directory.
+    :param trust: root lifts the rule. It stays in a sandbox, whose user can mount any file anywhere.
+    :raises ProcessGoneError: the container has ended.
+    """
+
+    def __init__(
+        self, root: Root, uid: int, given: Iterable[str] = (), log: Path | None = None, *, trust: bool = False
+    ) -> None:
+        self.root = root
+        self.sandbox = isinstance(root, ContainerRoot) and bool(root.user and root.user[0])
+        self.who: Credentials | None = None
+        """None if the restore may do what root may."""
+        if isinstance(root, ContainerRoot):
+            given, log = (), None
+            if self.sandbox or not (trust or root.user):
+                self.who = credentials.of_container(root)
+        elif uid and not trust:
+            self.who = credentials.of_account(uid)
+        self.given = frozenset(given)
+        self._log = {log, log.resolve()} if log else set()
+        self.carried: Collection[str] = ()
+        """The container's own files, which come from the snapshot."""
+
+    def call(self, work: Callable[[], _T]) -> _T:
+        """Call `work` as the owner; see :func:`..kernel.credentials.call_as`."""
+        return credentials.call_as(self.who, work)
+
+    @contextmanager
+    def hold(self, path: str, wanted: int, *, may_run: bool = False) -> Iterator[Held]:
+        """Within :meth:`call`, hold a file that the job may have open so.
+
+        :param may_run: for reading, it is enough that the owner may execute it.
+        :raises DeniedError, OSError: the second for any other cause.
+        """
+        with ExitStack() as stack:
+            try:
+                held = stack.enter_context(hold(path, self.root))
+                self._require(held.fd, wanted, may_run)
+            except OSError as error:
+                if error.errno not in _DENIED or self.who is None:
+                    raise
+                if not self.is_ours(path, wanted):
+                    raise self._denied(f"open it{_HOW.get(wanted & ~os.X_OK, '')}", error) from error
+                with as_ourselves():
+                    held = stack.enter_context(hold(path, self.root))
+            yield held
+
+    def require(self, fd: int, path: str, wanted: int, *, may_run: bool = False) -> None:
+        """As :meth:`hold`, for a file that is held already."""
+        try:
+            self._require(fd, wanted, may_run)
+        except OSError as error:
+            if not self.is_ours(path, wanted):
+                raise self._denied(f"open it{_HOW.get(wanted, '')}", error) from error
+
+    def _require(self, fd: int, wanted: int, may_run: bool) -> None:
+        try:
+            credentials.require(fd, wanted if self.who else os.F_OK)
+        except PermissionError as error:
+            assert self.who is not None
+            now = os.fstat(fd)
+            if error.errno == errno.EACCES and now.st_uid == self.who.uid:
+                return  # such as a file created with mode 0400: its owner could change that
+            if not (may_run and wanted == os.R_OK and stat.S_ISREG(now.st_mode)):
+                raise
+            credentials.require(fd, os.X_OK)
+
+    def _denied(self, what: str, error: OSError) -> DeniedError:
+        assert self.who is not None
+        fix = "give that user access" + ("" if self.sandbox else ", or have root use `restore --trust`")
+        return DeniedError(f"uid {self.who.uid} may not {what} ({error.strerror}); {fix}")
+
+    def is_ours(self, path: str, wanted: int = os.W_OK) -> bool:
+        """Whether root supplies the file, so that the job keeps it whatever the owner may do."""
+        if self.who is None or self.sandbox:
+            return False
+        if Path(path) in self._log or path in self.carried:
+            return True
+        with suppress(OSError), ExitStack() as stack:
+            with as_ourselves():
+                held = stack.enter_context(hold(path, self.root))
+            now, in_roots = held.stat, bool(held.above) and not os.fstat(held.above[-1]).st_uid
+            if path in self.given:
+                return not now.st_uid or (in_roots and now.st_uid == self.who.uid)
+            if stat.S_ISDIR(now.st_mode):  # `run --user` in root's home: such a working folder gives nothing
+                return wanted == os.X_OK and not now.st_uid and not self._may_enter(held.fd)
+            ours = FileRecord(0, path, 0, 0, 0, now.st_mode, now.st_uid).our_launcher or OLD_COPY.match(path)
+            return bool(ours) and in_roots and not (wanted & os.W_OK or isinstance(self.root, ContainerRoot))
+        return False
+
+    def _may_enter(self, folder: int) -> bool:
+        with suppress(PermissionError):
+            credentials.require(folder, os.X_OK)
+            return True
+        return False
+
+    def makes(self, decision: Decision) -> bool:
+        """Whether the owner carries out a decision. What is in the state directory is left to root."""
+        record = decision.record
+        above_log = any(Path(record.path) in log.parents for log in self._log)
+        launcher = decision.act is Act.REDIRECT and record.our_launcher
+        return self.who is None or not (above_log or launcher or self.is_ours(record.path))
+
+    def why_not(self, path: str, wanted: int) -> str:
+        """Within :meth:`call`: why the owner may not open a file so. Empty also if it is missing."""
+        try:
+            with suppress(OSError), self.hold(path, wanted, may_run=True):
+                pass
+        except DeniedError as denied:
+            return str(denied)
+        return ""
+
+    def why_not_made(self, path: str | Path) -> str:
+        """Within :meth:`call`: why the owner may not make this name, with the folders that it lacks."""
+        for folder in Path(path).parents if self.who else ():
+            try:
+                with hold(folder, self.root) as held:
+                    credentials.require(held.fd, os.W_OK | os.X_OK)
+            except FileNotFoundError:
+                continue
+            except OSError as error:
+                return str(self._denied(f"create anything in {folder}", error)) * (error.errno in _DENIED)
+            break
+        return ""
+
+    def amend(
+        self, decisions: Sequence[Decision], redirect_to: Path | None = None, *, only_changes: bool = False
+    ) -> list[Decision]:
+        """Turn what the owner could not do into refusals. Nothing is changed.
+
+        :param only_changes: skip the files that stay as they are.
+        """
+
+        def amended(decision: Decision) -> Decision:
+            path, refused = decision.record.path, decision.act is Act.REFUSE
+            if only_changes and decision.act in (Act.USE, Act.APPEND):
+                return decision
+            if not (why := self._why_not_done(decision, redirect_to)):
+                return decision
+            if refused and not self.why_not(path, os.F_OK):  # else its size and owner are not theirs to know
+                why = f"{decision.why.partition(';')[0]}, and {why}"
+            return replace(decision, act=Act.REFUSE, why=why)
+
+        return self.call(lambda: [*map(amended, decisions)]) if self.who else list(decisions)
+
+    def _why_not_done(self, decision: Decision, redirect_to: Path | None) -> str:
+        record, act = decision.record, decision.act
+        if not (decision.creates or act is Act.REWIND):
+            is_file = record.id and act is not Act.OLD_COPY  # places have no id
+            return self.why_not(record.path, uses.of_record(record)) if is_file else ""
+        if not self.makes(decision):
+            return ""
+        if act is Act.REWIND:  # the tail is saved beside it
+            return self.why_not(record.path, os.R_OK | os.W_OK) or self.why_not_made(record.path)
+        source = decision.source or (record.path if act is Act.REDIRECT and not record.carried else "")
+        target = redirected(record, redirect_to) if act is Act.REDIRECT and redirect_to else record.path
+        return self.why_not_made(target) or (source and self.why_not(source, os.R_OK))
+
+    def refusals(self, opens: Mapping[str, int]) -> list[Decision]:
+        """About those of these paths that the owner may not open so."""
+        whys = self.call(lambda: [*map(self.why_not, opens, opens.values())]) if self.who and opens else ()
+        named = zip(opens, whys, strict=False)
+        return [Decision(FileRecord(0, path, 0, 0, 0, 0), Act.REFUSE, why) for path, why in named if why]

@@ -1,0 +1,103 @@
+"""How a job has its files open, as the bits of access(2), and which of them root has handed to it."""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolute
+
+KEY = "opens"
+"""In a tree's metadata: :func:`of_others`. Snapshots of the first two releases lack it, and :data:`GIVEN`."""
+GIVEN = "given_streams"
+"""In a tree's metadata: the paths of the standard streams that root has opened for the job."""
+GIVEN_VARIABLE = "CW_JOB_GIVEN_STREAMS"
+"""The same as JSON, in the environment of a restored job's cw-init."""
+
+_BITS = {os.O_RDONLY: os.R_OK, os.O_WRONLY: os.W_OK}
+
+
+def of_flags(flags: int, *, mapped: bool = False) -> int:
+    """:param mapped: shared and writable."""
+    if mapped:
+        return os.R_OK | os.W_OK
+    return os.F_OK if flags & os.O_PATH else _BITS.get(flags & images.O_ACCMODE, os.R_OK | os.W_OK)
+
+
+def of_record(record: FileRecord) -> int:
+    return of_flags(record.flags, mapped=record.mapped)
+
+
+def entered(folder: Path) -> set[int]:
+    """The ids of the working and root folders in criu's images."""
+    found = (fs for path in folder.glob("fs-*.img") for fs in images.load(path, "fs", "fs_entry"))
+    return {file_id for fs in found for file_id in (fs.cwd_id, fs.root_id)}
+
+
+def of_entry(reg: Any, working: Collection[int]) -> int:
+    """For an entry of files.img. A descriptor's always has a flag, if only O_LARGEFILE.
+
+    :param working: see :func:`entered`.
+    """
+    if reg.id in working:
+        return os.X_OK | (of_flags(reg.flags) if reg.flags else 0)
+    return of_flags(reg.flags)
+
+
+def of_link(link: Path) -> int:
+    """For a link in /proc/PID. Its own permissions show how the file is open (fs/proc/fd.c,
+    tid_fd_update_inode)."""
+    if link.name in ("cwd", "root", "exe"):
+        return os.X_OK
+    return link.lstat().st_mode >> 6 & (os.R_OK | os.W_OK)
+
+
+def made_by_criu(folder: Path, entries: Iterable[Any]) -> set[int]:
+    """The ids of deleted files and terminals."""
+    return images.remapped(folder) | {e.tty.regf_id or e.id for e in entries if e.HasField("tty")}
+
+
+def of_others(folder: Path) -> dict[str, int]:
+    """By path, the folders, FIFOs, devices and inotify watches in criu's images."""
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    made, working, found = made_by_criu(folder, entries), entered(folder), dict[str, int]()
+    for entry in entries:
+        uses = [(os.fsdecode(watch.f_handle.path), os.R_OK) for watch in entry.ify.wd]
+        reg = entry.reg
+        if reg.mode and not (stat.S_ISREG(reg.mode) or stat.S_ISLNK(reg.mode) or reg.ext or entry.id in made):
+            uses.append((absolute(reg.name), of_entry(reg, working)))
+        for path, wanted in uses:
+            if path and not path.startswith(KERNEL_S_OWN):
+                found[path] = found.get(path, 0) | wanted
+    return found
+
+
+def given_streams(stdio: Mapping[str, str], init: list[str] | None, inherited: str) -> list[str]:
+    """At a take. Never by the job's word alone, if a user can have it taken.
+
+    :param stdio: the link texts of the root's descriptors 0, 1 and 2.
+    :param init: the command line of the cw-init above it. Without one, only root can take the job.
+    :param inherited: that cw-init's :data:`GIVEN_VARIABLE`.
+    """
+    if init is None:
+        return sorted({path for path in stdio.values() if path.startswith("/")})
+    before: list[str] = []
+    with suppress(ValueError):  # the variables of a cw-init that `run` has started are the job's
+        before = json.loads(inherited) if init[1:2] == ["restore"] else []
+    options = (word.partition("=") for word in init[: init.index("--") if "--" in init else 0])
+    return sorted({*before, *(path for name, _, path in options if name in ("--stdin", "--stdout"))})
+
+
+def given_of(metadata: Mapping[str, Any], *, by_pid: bool) -> list[str]:
+    """At a restore. An older snapshot's streams count as given if they can have been.
+
+    :param by_pid: the job was not started by `run`.
+    """
+    streams = [path for fd, path in metadata.get("stdio", {}).items() if by_pid or fd == "0"]
+    return list(metadata.get(GIVEN, streams))

@@ -1,0 +1,33 @@
+"""Findings about the files that a job holds although its owner could not open them again."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from cw_snapshot.snapshot.describe import RootFacts
+from cw_snapshot.snapshot.files.access import wanted
+from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.roots import Root
+
+
+def findings(
+    files: Iterable[FileRecord], others: Mapping[str, int], root: Root, job: RootFacts
+) -> list[Finding]:
+    """What a restore would say here.
+
+    :param others: as :func:`.wanted.of_others`.
+    """
+    try:
+        access = OwnerAccess(root, job.uid, job.given)
+    except procfs.ProcessGoneError:  # the container has ended, and its rights with it
+        return []
+    opens = dict(others)
+    for record in files:
+        opens[record.path] = opens.get(record.path, 0) | wanted.of_record(record)
+    code = NOT_RESTORABLE if access.sandbox else "needs-trust"
+    what = "the job holds a file that its owner could not open now, so a restore would be refused"
+    told = ((one.record.path, *one.why.split("; ", 1)) for one in access.refusals(opens))
+    return [Finding(code, Severity.WARNING, what, f"{path}: {why}", fix) for path, why, fix in told]
