@@ -1,8 +1,8 @@
-"""Serving the status page for the policy runner.
+"""Serving the status page and the metrics for the policy runner.
 
 The server is a niced process of its own, so clients use none of the runner's descriptors, threads or time. It
-gets each page from `report --html`. The runner writes its settings to the server's stdin, one JSON line for
-each reload; when that pipe closes, the server exits.
+gets each page from `report --html`. The runner writes JSON lines to the server's stdin: an object with its
+settings for each reload, and a list of metrics for each poll. When that pipe closes, the server exits.
 """
 
 from __future__ import annotations
@@ -20,22 +20,27 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterable
 from contextlib import suppress
+from datetime import timedelta
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from prometheus_client import CollectorRegistry, Metric, MetricsHandler
+
 from cw_snapshot.coordinator.limits import forbid_core_dumps
 from cw_snapshot.coordinator.policy.commands import OURS
+from cw_snapshot.coordinator.protocol.acceptor import Acceptor
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import UsageError
 
-_CLIENTS = 64
-"""Connections served at once; others wait."""
-_SILENCE = 30.0
-"""Seconds for which a client may stall."""
+CLIENT_TIME = timedelta(seconds=30)
+"""The time in which a client must send its request, and then again the time to read the answer."""
+_RESTART = 1.0
+"""Seconds before a server that has died is started again."""
 _FRESH = 10.0
 """Seconds for which a page is reused, at least."""
 _REST = 4
@@ -44,48 +49,107 @@ _LONGEST = 180.0
 """Seconds after which making a page has failed. `report` gives up on the store and the nodes much sooner."""
 
 
-class PageServer:
-    """The runner's handle on the server, which listens at HOST:PORT. Port 0 picks a free one.
+def _listen(what: str, address: str) -> tuple[socket.socket, str]:
+    host, _, port = address.rpartition(":")
+    host = host.strip("[]") or "127.0.0.1"
+    try:
+        families = {found[0] for found in socket.getaddrinfo(host, None)}
+        family = socket.AF_INET if socket.AF_INET in families else socket.AF_INET6
+        both = host == "::" and what == "metrics"  # Prometheus may come by IPv4
+        return socket.create_server(
+            (host, int(port)), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=both
+        ), host
+    except (ValueError, OverflowError, OSError) as error:
+        raise UsageError(what=f"{what} can't be served at {address!r}: {error}") from error
 
-    :raises UsageError: the address is invalid or unavailable.
+
+class Server:
+    """The runner's handle on the server. Each address is HOST:PORT or None; port 0 picks a free one.
+
+    :raises UsageError: an address is invalid or unavailable.
     """
 
-    def __init__(self, address: str, config: Path | None) -> None:
-        host, _, port = address.rpartition(":")
-        host = host.strip("[]") or "127.0.0.1"
-        try:
-            family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            listener = socket.create_server((host, int(port)), family=family)
-        except (ValueError, OverflowError, OSError) as error:
-            raise UsageError(what=f"the page can't be served at {address!r}: {error}") from error
-        with listener:
-            self.url = f"http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}/"
-            self._process = subprocess.Popen(
-                [sys.executable, "-I", "-m", __name__, str(listener.fileno()), host],
-                env=os.environ | ({"CW_SNAPSHOT_CONFIG": str(config.absolute())} if config else {}),
-                stdin=subprocess.PIPE,
-                pass_fds=[listener.fileno()],
-                start_new_session=True,
-            )
+    def __init__(self, page: str | None, metrics: str | None, config: Path | None) -> None:
+        self._metrics = None if metrics is None else _listen("metrics", metrics)[0]
+        self._page: socket.socket | None
+        self._page, self._host = (None, "") if page is None else _listen("the page", page)
+        self._environment = os.environ | ({"CW_SNAPSHOT_CONFIG": str(config.absolute())} if config else {})
+        self._newest: dict[str, str] = {}
+        """The newest line of each kind."""
+        self._news = threading.Event()
+        self._lock = threading.Lock()
+        self._closed = False
+        self._process = self._start()
+        threading.Thread(target=self._feed, name="server", daemon=True).start()
+
+    def addresses(self) -> Iterable[str]:
+        """Where it serves, for the log."""
+        if self._metrics:
+            yield f"metrics at port {self._metrics.getsockname()[1]}"
+        if self._page:
+            host = f"[{self._host}]" if ":" in self._host else self._host
+            yield f"page at http://{host}:{self._page.getsockname()[1]}/"
 
     def show(self, settings: Settings) -> None:
         """Use these settings from now on. Never blocks or raises."""
-        assert self._process.stdin is not None
-        with suppress(OSError):
-            os.set_blocking(self._process.stdin.fileno(), False)
-            os.write(self._process.stdin.fileno(), json.dumps(settings.to_environment()).encode() + b"\n")
+        self._newest["settings"] = json.dumps(settings.to_environment())
+        self._news.set()
+
+    def publish(self, families: Iterable[Metric]) -> None:
+        """Serve these metrics from now on. Never blocks."""
+        if self._metrics:
+            rows = [(one.name, one.documentation, one.type, one.samples) for one in families]
+            self._newest["metrics"] = json.dumps(rows)
+        self._news.set()  # a write also finds out whether the server lives
 
     def close(self) -> None:
         """End the server and whatever it is reading."""
-        with self._process, suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
+        with self._lock:
+            self._closed = True
+            self._kill()
+        self._news.set()
+        for listener in filter(None, (self._page, self._metrics)):
+            listener.close()
+
+    def _start(self) -> subprocess.Popen[bytes]:
+        page, metrics = (listener.fileno() if listener else -1 for listener in (self._page, self._metrics))
+        return subprocess.Popen(
+            [sys.executable, "-I", "-m", __name__, str(page), self._host, str(metrics)],
+            env=self._environment,
+            stdin=subprocess.PIPE,
+            pass_fds={page, metrics} - {-1},
+            start_new_session=True,
+        )
+
+    def _kill(self) -> None:
+        if self._process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait()
+
+    def _feed(self) -> None:
+        """A thread, because a server that does not read must not block the runner."""
+        while not self._closed:
+            assert self._process.stdin is not None
+            with suppress(OSError, ValueError), self._process.stdin as pipe:
+                while not self._closed:
+                    self._news.clear()
+                    pipe.write("".join(f"{line}\n" for line in [*self._newest.values()]).encode())
+                    pipe.flush()
+                    self._news.wait()
+            time.sleep(_RESTART)
+            with self._lock, suppress(OSError):
+                self._kill()
+                if not self._closed:
+                    print("the server of the page and the metrics has died; restarting it", file=sys.stderr)
+                    self._process = self._start()
 
 
 class _Pages:
     """Makes pages on demand, one at a time, however many clients ask."""
 
     def __init__(self, settings: str) -> None:
-        self._environment = os.environ | json.loads(settings)
+        self.settings = settings
         self._lock = threading.Lock()
         self._page: bytes | None = None
         self._until = 0.0
@@ -105,7 +169,7 @@ class _Pages:
         try:
             done = subprocess.run(
                 [*OURS, "report", "--html", "--output", "-"],
-                env=self._environment,
+                env=os.environ | json.loads(self.settings),
                 input=b"",
                 capture_output=True,
                 timeout=_LONGEST,
@@ -120,9 +184,50 @@ class _Pages:
         return None
 
 
-class _Handler(BaseHTTPRequestHandler):
-    timeout = _SILENCE
-    pages: _Pages
+class _Client(BaseHTTPRequestHandler):
+    """What both ports have in common."""
+
+    acceptor: Acceptor
+
+    @classmethod
+    def serve(cls, fd: int) -> None:
+        """Serve an inherited listener in the background."""
+        unused: Any = None
+
+        def answer(link: socket.socket) -> None:
+            with suppress(ValueError):
+                cls(link, unused, unused)
+
+        cls.acceptor = Acceptor(socket.socket(fileno=fd), answer, CLIENT_TIME)
+        cls.acceptor.start()
+
+    def version_string(self) -> str:
+        return "cw-snapshot"
+
+    def log_message(self, *_: Any) -> None:
+        """Clients must not fill the runner's log."""
+
+
+class _Families:
+    """The runner's newest metrics. They are decoded only for a client."""
+
+    def __init__(self) -> None:
+        self.line = "[]"
+
+    def collect(self) -> Iterable[Metric]:
+        for name, documentation, kind, samples in json.loads(self.line):
+            family = Metric(name, documentation, kind)
+            for sample in samples:
+                family.add_sample(*sample)
+            yield family
+
+
+class _MetricsClient(_Client, MetricsHandler):
+    registry = CollectorRegistry()
+
+
+class _PageClient(_Client):
+    pages = _Pages("")
     names: set[str]
 
     def do_GET(self) -> None:
@@ -130,7 +235,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._send(HTTPStatus.MISDIRECTED_REQUEST, b"Use an IP address, or the name given to --page.\n")
         elif self.path.partition("?")[0] != "/":
             self._send(HTTPStatus.NOT_FOUND, b"The page is at /.\n")
-        elif (page := self.pages.get()) is None:
+        elif (page := self._page()) is None:
             self._send(HTTPStatus.SERVICE_UNAVAILABLE, b"The page can't be made; see the runner's log.\n")
         elif "gzip" in self.headers.get("Accept-Encoding", ""):
             self._send(HTTPStatus.OK, page, gzipped=True)
@@ -139,6 +244,10 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_HEAD(self) -> None:
         self.do_GET()
+
+    def _page(self) -> bytes | None:
+        with self.acceptor.working_for(self.connection):
+            return self.pages.get()
 
     def _is_for_us(self) -> bool:
         """Another site could point its own name at this address and read the page (DNS rebinding)."""
@@ -163,33 +272,22 @@ class _Handler(BaseHTTPRequestHandler):
         if self.command != "HEAD":
             self.wfile.write(body)
 
-    def version_string(self) -> str:
-        return "cw-snapshot"
 
-    def log_message(self, *_: Any) -> None:
-        """Clients must not fill the runner's log."""
-
-
-def _serve(listener: socket.socket) -> None:
-    server: Any = None  # the handler never uses it
-    while True:
-        with suppress(OSError, ValueError):
-            connection, peer = listener.accept()
-            with connection:
-                _Handler(connection, peer, server)
-
-
-def main(fd: str, host: str) -> None:
-    """Serve on an inherited socket until stdin ends."""
+def main(page: str, host: str, metrics: str = "-1") -> None:
+    """Serve on inherited sockets until stdin ends; -1 stands for none."""
     forbid_core_dumps()
     os.nice(10)
-    listener = socket.socket(fileno=int(fd))
-    _Handler.names = {"localhost", host.lower(), platform.node().lower()}
-    for number, line in enumerate(sys.stdin):
-        _Handler.pages = _Pages(line)
-        if number == 0:
-            for _ in range(_CLIENTS):
-                threading.Thread(target=_serve, args=[listener], daemon=True).start()
+    _PageClient.names = {"localhost", host.lower(), platform.node().lower()}
+    _MetricsClient.registry.register(families := _Families())
+    if metrics != "-1":
+        _MetricsClient.serve(int(metrics))
+    for line in sys.stdin:
+        if line.startswith("["):
+            families.line = line
+        elif line != (before := _PageClient.pages.settings):
+            _PageClient.pages = _Pages(line)
+            if not before and page != "-1":
+                _PageClient.serve(int(page))
     os.killpg(os.getpid(), signal.SIGKILL)  # with any `report` under way
 
 

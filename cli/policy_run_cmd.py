@@ -51,7 +51,7 @@ def run_command(
     """
     import asyncio
 
-    from cw_snapshot.cli.policy_page import PageServer
+    from cw_snapshot.cli.policy_page import Server
     from cw_snapshot.coordinator.allocation import Ends
     from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
     from cw_snapshot.coordinator.policy.cached import CachedTakes
@@ -75,7 +75,7 @@ def run_command(
     shared = Shared(Charts(settings.state_dir, boot_id()), note)
     healer, ends, takes = Healer(settings, shared), Ends(), CachedTakes(settings.state_dir)
     numbers = Metrics(metrics_file, shared.cases.values(), takes.newest)
-    server: PageServer | None = None
+    server: Server | None = None
 
     def work_for(document: PolicyDocument) -> RealWork:
         current = settings_of(document, settings)
@@ -99,11 +99,11 @@ def run_command(
 
     with only_runner(settings.state_dir), ExitStack() as stack:
         recover_dead_operations()  # the last runner's takes and guards may have been killed with it
-        if metrics is not None:
-            note(f"metrics at port {numbers.serve(metrics)}")
-        if page is not None:
-            server = stack.enter_context(closing(PageServer(page, context.config)))
-            note(f"page at {server.url}")
+        if metrics is not None or page is not None:
+            server = stack.enter_context(closing(Server(page, metrics, context.config)))
+            numbers.publish = server.publish
+            for line in server.addresses():
+                note(line)
         asyncio.run(work())
 
 

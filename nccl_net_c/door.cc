@@ -3,6 +3,7 @@
 #include <errno.h>
 #include <linux/filter.h>
 #include <sys/epoll.h>
+#include <sys/resource.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -17,7 +18,14 @@ namespace cwsnap {
 namespace {
 
 constexpr int64_t kGuestPatience = 5000;
-constexpr size_t kMostGuests = 4096;
+constexpr rlim_t kMostGuests = 4096;
+
+// The descriptors are the job's, and anybody can connect.
+size_t most_guests() {
+  rlimit descriptors{};
+  getrlimit(RLIMIT_NOFILE, &descriptors);
+  return std::clamp<rlim_t>(descriptors.rlim_cur / 4, 1, kMostGuests);
+}
 
 }  // namespace
 
@@ -68,10 +76,12 @@ void Door::ready(uint32_t) {
     if (!getsockname(fd, reinterpret_cast<sockaddr*>(&local.storage), &local.size) &&
         !getpeername(fd, reinterpret_cast<sockaddr*>(&remote.storage), &remote.size))
       nic = host_.nic_with(address_of(local.get()));
-    if (nic < 0 || guests_.size() >= kMostGuests) {  // a NIC that isn't ours to use
+    if (nic < 0) {  // a NIC that isn't ours to use
       ::close(fd);
       continue;
     }
+    // The oldest makes room, so that silent connections can't keep peers out. A peer would dial again.
+    if (guests_.size() >= most_guests()) turn_away(*guests_.front().lane, "");
     // Replies leave through the NIC that the peer connected to, whatever the routes say.
     const std::string& name = host_.nics[nic].name;
     setsockopt(fd, SOL_SOCKET, SO_BINDTODEVICE, name.data(), name.size());

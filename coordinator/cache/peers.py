@@ -11,14 +11,13 @@ import os
 import secrets
 import socket
 import struct
-import threading
-import time
 from contextlib import suppress
 from datetime import timedelta
 
 import numpy as np
 
 from cw_snapshot.coordinator.cache.shelves import Cache
+from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
 from cw_snapshot.coordinator.protocol.sealed import SealedConnection
 from cw_snapshot.errors import CwError
 
@@ -28,8 +27,6 @@ _RANGE = struct.Struct("<QQ")
 _READ, _HERE, _MISSING = range(3)
 _FRAME = 256
 _HANDSHAKE, _STALLED = timedelta(seconds=3), timedelta(seconds=10)
-_MOST_STRANGERS = 64
-"""Connections that have not shown a key yet."""
 
 
 class CacheServer:
@@ -38,38 +35,28 @@ class CacheServer:
     def __init__(self, cache: Cache, host: str) -> None:
         self._cache = cache
         self._secret = secrets.token_bytes(32)
-        self._strangers = threading.Semaphore(_MOST_STRANGERS)
         family, *_, address = socket.getaddrinfo(host or None, 0, flags=socket.AI_PASSIVE)[0]
-        self._listener = socket.create_server(
+        listener = socket.create_server(
             address, family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=family == socket.AF_INET6
         )
-        self.port: int = self._listener.getsockname()[1]
-        threading.Thread(target=self._accept, name="cache", daemon=True).start()
+        self.port: int = listener.getsockname()[1]
+        self._acceptor = Acceptor(listener, self._serve, HANDSHAKE)
+        self._acceptor.start()
 
     def key(self, job: str) -> bytes:
         return hmac.digest(self._secret, job.encode(), "sha256")
 
-    def _accept(self) -> None:
-        while self._strangers.acquire():
-            try:
-                threading.Thread(target=self._serve, args=self._listener.accept()[:1], daemon=True).start()
-            except (OSError, RuntimeError):  # out of descriptors or threads
-                self._strangers.release()
-                time.sleep(1)
-
     def _serve(self, link: socket.socket) -> None:
-        with link, suppress(OSError, ValueError, struct.error, CwError):
-            try:
-                link.settimeout(_HANDSHAKE.total_seconds())
-                version, padded = _HELLO.unpack(_receive(link, _HELLO.size))
-                if version != _VERSION:
-                    return
-                job = padded.rstrip(b"\0").decode()
-                sealed = SealedConnection(link, self.key(job), _FRAME, _HANDSHAKE)
-            finally:
-                self._strangers.release()
-            while True:
-                self._answer(link, sealed, job)
+        with suppress(ValueError, struct.error, CwError):
+            version, padded = _HELLO.unpack(_receive(link, _HELLO.size))
+            if version != _VERSION:
+                return
+            job = padded.rstrip(b"\0").decode()
+            sealed = SealedConnection(link, self.key(job), _FRAME, HANDSHAKE)
+            self._acceptor.trust(link)
+            with link:
+                while True:
+                    self._answer(link, sealed, job)
 
     def _answer(self, link: socket.socket, sealed: SealedConnection, job: str) -> None:
         request = bytes(sealed.receive()[1])

@@ -17,13 +17,14 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import timedelta
 
+from cw_snapshot.coordinator.protocol.acceptor import Acceptor
 from cw_snapshot.coordinator.protocol.links import Facts
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.native import tool
 
 _NONCE_BYTES, _PROOF_BYTES, _BLOCK_BYTES = 16, 32, 1 << 20
-_MOST_PEERS = 16
 _SIOCETHTOOL, _ETHTOOL_GSET = 0x8946, 1
 _SPEED = struct.Struct("12xH14xH14x")
 """The low and high half of the speed in struct ethtool_cmd (linux/ethtool.h)."""
@@ -34,7 +35,7 @@ def nics(_node: str, _settings: Settings, _question: Facts) -> Facts:
     """`nics`: `name`, `address` with its prefix length (IPv4 if it has one), `carrier`, `speed`."""
     shown = subprocess.run([tool("ip"), "-json", "address"], capture_output=True, check=True, timeout=10)
     found = []
-    for link in json.loads(shown.stdout):
+    for link in json.loads(shown.stdout.decode(errors="replace")):
         usable = [one for one in link.get("addr_info", []) if one.get("scope") == "global"]
         if usable and "LOOPBACK" not in link["flags"]:
             best = min(usable, key=lambda one: (one["family"] != "inet", one["prefixlen"]))
@@ -63,10 +64,10 @@ def listen(_node: str, _settings: Settings, question: Facts) -> Facts:
         except OSError as error:
             errors[nic] = error.strerror
             continue
-        listener.listen()
+        listener.listen(socket.SOMAXCONN)
         listeners.append(listener)
         ports[nic] = listener.getsockname()[1]
-        threading.Thread(target=_accept, args=(listener, key, question["patience"]), daemon=True).start()
+        _serve(listener, key, question["patience"])
     timer = threading.Timer(question["seconds"], _close, [key])  # the command may die
     timer.daemon = True
     _tests[key] = timer, listeners
@@ -104,27 +105,19 @@ def _bound(nic: str, address: str) -> socket.socket:
     return made
 
 
-def _accept(listener: socket.socket, key: str, patience: float) -> None:
-    serving: list[threading.Thread] = []
-    with listener, suppress(OSError):
-        while True:
-            peer, _ = listener.accept()
-            serving = [thread for thread in serving if thread.is_alive()]
-            if len(serving) >= _MOST_PEERS:
-                peer.close()
-                continue
-            serving.append(threading.Thread(target=_send, args=(peer, key, patience), daemon=True))
-            serving[-1].start()
-
-
-def _send(peer: socket.socket, key: str, patience: float) -> None:
-    deadline, nonce = time.monotonic() + patience, os.urandom(_NONCE_BYTES)
-    with peer, suppress(OSError):
-        _until(peer, deadline).sendall(nonce)
+def _serve(listener: socket.socket, key: str, patience: float) -> None:
+    def send(peer: socket.socket) -> None:
+        deadline, nonce = time.monotonic() + patience, os.urandom(_NONCE_BYTES)
+        peer.sendall(nonce)
         if hmac.compare_digest(_read(peer, _PROOF_BYTES, deadline), _proof(key, nonce)):
-            block = bytes(_BLOCK_BYTES)
-            while True:
-                _until(peer, deadline).send(block)
+            acceptor.trust(peer)
+            with peer:
+                block = bytes(_BLOCK_BYTES)
+                while True:
+                    _until(peer, deadline).send(block)
+
+    acceptor = Acceptor(listener, send, timedelta(seconds=patience))
+    acceptor.start()
 
 
 def _proof(key: str, nonce: bytes) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import resource
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -12,6 +13,7 @@ import grpc
 
 from cw_snapshot.coordinator.node.agent import CALLER, Agent
 from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
+from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE
 from cw_snapshot.coordinator.protocol.tls import Identity
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.errors import CwError, ExitCode
@@ -43,6 +45,16 @@ def _guarded(agent: Agent, method: Callable[[Any], Any]) -> Callable[[Any, grpc.
     return answer
 
 
+def listener_options() -> list[tuple[str, int]]:
+    """Anybody can connect, and a connection costs a descriptor until its TLS handshake fails."""
+    return [
+        *service.KEEPALIVE,
+        ("grpc.so_reuseport", 0),
+        ("grpc.server_handshake_timeout_ms", int(HANDSHAKE.total_seconds() * 1e3)),
+        ("grpc.max_allowed_incoming_connections", resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2),
+    ]
+
+
 def serve(agent: Agent, address: str, identity: Identity, ready: Callable[[], None]) -> grpc.Server:
     """Repair what a dead agent left behind, then start serving.
 
@@ -56,7 +68,7 @@ def serve(agent: Agent, address: str, identity: Identity, ready: Callable[[], No
             service.handler(agent, partial(_guarded, agent), name)
             for name in (service.SERVICE, service.FOR_USERS)
         ],
-        options=[*service.KEEPALIVE, ("grpc.so_reuseport", 0)],
+        options=listener_options(),
     )
     try:
         server.add_secure_port(address, identity.server())

@@ -6,17 +6,15 @@ It is a timestamp rather than an age, so it goes stale even when the runner is d
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from prometheus_client import CollectorRegistry, start_http_server, write_to_textfile
+from prometheus_client import CollectorRegistry, write_to_textfile
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from cw_snapshot.coordinator.policy import healing_metrics
 from cw_snapshot.coordinator.policy.case import Case
 from cw_snapshot.coordinator.policy.memory import JobMemory, Story, Task
-from cw_snapshot.errors import UsageError
 
 _JOB = ("job_id", "policy")
 """Labels. Not `job`: that is Prometheus's own."""
@@ -54,35 +52,23 @@ class Metrics:
         self._cases, self._recoverable = cases, recoverable
         self._textfile = textfile
         self._registry = CollectorRegistry()
-        self._lock = threading.Lock()
         self._families: list[Metric] = []
         self._registry.register(self)
-
-    def serve(self, address: str) -> int:
-        """Serve metrics at HOST:PORT and return the port. Port 0 picks a free one.
-
-        :raises UsageError: the address is invalid or unavailable.
-        """
-        host, _, port = address.rpartition(":")
-        try:
-            server, _ = start_http_server(int(port), host.strip("[]") or "127.0.0.1", self._registry)
-        except (ValueError, OverflowError, OSError) as error:
-            raise UsageError(what=f"metrics can't be served at {address!r}: {error}") from error
-        return int(server.server_port)
+        self.publish: Callable[[list[Metric]], None] = lambda _: None
+        """Gets the metrics after each update."""
 
     def update(self, memories: dict[str, JobMemory], watched: set[str]) -> None:
         """Update the results of each watched job."""
         families = [*_families({job: memories[job] for job in sorted(watched)}, self._recoverable())]
         families += healing_metrics.families(self._cases)
-        with self._lock:
-            self._families = families
+        self._families = families
+        self.publish(families)
         if self._textfile is not None:
             write_to_textfile(str(self._textfile), self._registry)
 
     def collect(self) -> Iterator[Metric]:
         """Called by the registry."""
-        with self._lock:
-            yield from self._families
+        yield from self._families
 
 
 def _families(memories: dict[str, JobMemory], recoverable: dict[str, float]) -> Iterator[Metric]:

@@ -19,6 +19,7 @@ from datetime import timedelta
 
 import zstandard
 
+from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
 from cw_snapshot.coordinator.protocol.sealed import SealedConnection
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.move.carrier import PARCEL_BYTES, Pack
@@ -28,7 +29,6 @@ CONNECTIONS = 6
 _RAW, _ZSTD, _PROBE, _ACK = range(4)
 _HANDLING = struct.Struct("<d")
 """An acknowledgement holds the seconds that the destination spent on the parcel."""
-_HANDSHAKE = timedelta(seconds=3)
 
 
 class PageLinkError(CwError):
@@ -116,11 +116,13 @@ class PageSender(_End):
         super().__init__(host)
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         try:
-            self._listener = self._keep(socket.create_server((host, 0), family=family))
+            listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
+            self._listener = self._keep(listener)
         except OSError as error:
             raise self.fail(error) from error
         self.port: int = self._listener.getsockname()[1]
         self._key = key
+        self._acceptor = Acceptor(listener, self._shake_hands, HANDSHAKE)
         self._pace = Pace()
         self._free: queue.Queue[_Lane] = queue.Queue()
         self._express: queue.Queue[_Lane] = queue.Queue()
@@ -131,21 +133,20 @@ class PageSender(_End):
 
     def accept(self, limit: timedelta) -> None:
         """Wait for the destination's connections. Callers without the key are turned away."""
-        deadline = time.monotonic() + limit.total_seconds()
-        while self._free.qsize() < CONNECTIONS:
-            try:
-                self._listener.settimeout(max(deadline - time.monotonic(), 0.0))
-                caller = self._listener.accept()[0]
-            except OSError as error:
-                raise self.fail(error) from error
-            try:
-                connection = SealedConnection(caller, self._key, _HANDLING.size, _HANDSHAKE)
-            except OSError:
-                caller.close()
-                continue
-            self._keep(caller)
+        self._acceptor.run(limit)
+        with self._counting:
+            if self._failure or self._free.qsize() < CONNECTIONS:
+                raise self.fail(TimeoutError("timed out"))
+            self._listener.close()
+
+    def _shake_hands(self, caller: socket.socket) -> None:
+        connection = SealedConnection(caller, self._key, _HANDLING.size, HANDSHAKE)
+        with self._counting:
+            self._acceptor.trust(caller)
+            self._sockets.append(caller)
             (self._express if self._express.empty() else self._free).put(_Lane(connection))
-        self._listener.close()
+            if self._free.qsize() == CONNECTIONS:
+                self._listener.shutdown(socket.SHUT_RDWR)  # ends `accept`
 
     def probe(self) -> float:
         """Measure the rate for bytes that don't compress, in bytes per second."""

@@ -6,6 +6,7 @@ import ctypes
 import hashlib
 import hmac
 import os
+import resource
 import signal
 import socket
 import struct
@@ -13,6 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -213,3 +215,18 @@ def test_who_does_not_know_the_key_stays_outside(
         assert answer == b""
         assert plugin.accept(listener) is None
     plugin.close_listen(listener)
+
+
+def test_silent_connections_make_room_for_a_peer(plugin: Plugin) -> None:
+    handle, listener = plugin.listen()
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with ExitStack() as stack:
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (800, limits[1]))
+        address = ("127.0.0.1", *struct.unpack_from("<H", handle, 4))
+        before = len(os.listdir("/proc/self/fd"))
+        for _ in range(300):
+            assert stack.enter_context(socket.create_connection(address)).recv(1), "it is greeted"
+        assert len(os.listdir("/proc/self/fd")) - before <= 300 + 800 // 4 + 1
+        until(plugin.connecting(handle))
+        until(lambda: plugin.accept(listener))

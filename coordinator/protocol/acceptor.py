@@ -1,0 +1,148 @@
+"""Accepting connections on a port that anybody can reach.
+
+A client that has proved nothing has one deadline for all that it sends, so a byte now and then gains it no
+time. When all places are taken, a new client displaces a slow one, so slow ones can't keep others out.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import resource
+import select
+import socket
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+
+MOST_CLIENTS = 256
+"""Untrusted connections of one port, each with a thread; at most an eighth of the process's descriptors."""
+HANDSHAKE = timedelta(seconds=10)
+"""The time in which a client must prove who it is."""
+_SLOW = 0.25
+"""Seconds before a client can be displaced: in a burst of real clients, the later ones wait instead."""
+_LOOK = 0.05
+"""Seconds between looks at the deadlines, and between tries while descriptors or threads have run out."""
+
+
+class Acceptor:
+    """Serves each connection of a listener in a thread of its own.
+
+    :param serve: gets each connection, which is closed afterwards unless it was trusted. Its reads and writes
+        fail when the client's time is over. It may raise OSError.
+    :param limit: a client's time.
+    """
+
+    def __init__(
+        self, listener: socket.socket, serve: Callable[[socket.socket], None], limit: timedelta
+    ) -> None:
+        self._listener, self._serve, self._limit = listener, serve, limit.total_seconds()
+        self._most = min(MOST_CLIENTS, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
+        self._changed = threading.Condition()
+        self._hosts: dict[socket.socket, str] = {}
+        """The address of each client that has a place."""
+        self._since: dict[socket.socket, float] = {}
+        """When the time of each began, oldest first. Lacks those that were cut off or wait for us."""
+
+    def start(self) -> None:
+        """Run in the background, and close the listener afterwards."""
+
+        def run() -> None:
+            with self._listener:
+                self.run()
+
+        threading.Thread(target=run, name="acceptor", daemon=True).start()
+
+    def run(self, limit: timedelta | None = None) -> None:
+        """Accept until the listener is shut down, or for `limit`. Then cut off all untrusted clients."""
+        end = math.inf if limit is None else time.monotonic() + limit.total_seconds()
+        arrivals = select.poll()
+        with suppress(OSError, ValueError):  # the listener was shut down or closed
+            self._listener.setblocking(False)
+            arrivals.register(self._listener, select.POLLIN)
+            while time.monotonic() < end:
+                arrived = arrivals.poll(None if limit is None and not self._hosts else _LOOK * 1e3)
+                self._cut_older(self._limit)
+                if arrived and (arrived[0][1] != select.POLLIN or self._make_room()):
+                    self._accept()
+        self._cut_older(0.0)
+
+    def trust(self, link: socket.socket) -> None:
+        """The client has proved who it is: it has no deadline any more, and the caller closes `link`.
+
+        :raises TimeoutError: it was cut off just before.
+        """
+        with self._changed:
+            self._stop_clock(link)
+            del self._hosts[link]
+            self._changed.notify()
+
+    @contextmanager
+    def working_for(self, link: socket.socket) -> Iterator[None]:
+        """The client waits for us, and is not cut off meanwhile. Afterwards its time begins anew.
+
+        :raises TimeoutError: it was cut off just before.
+        """
+        with self._changed:
+            self._stop_clock(link)
+        yield
+        with self._changed:
+            self._since[link] = time.monotonic()
+
+    def _stop_clock(self, link: socket.socket) -> None:
+        if self._since.pop(link, None) is None:
+            raise TimeoutError
+
+    def _cut(self, link: socket.socket) -> None:
+        del self._since[link]
+        with suppress(OSError):
+            link.shutdown(socket.SHUT_RDWR)  # wakes its thread
+
+    def _cut_older(self, seconds: float) -> None:
+        with self._changed:
+            latest = time.monotonic() - seconds
+            for link in [link for link, since in self._since.items() if since <= latest]:
+                self._cut(link)
+
+    def _make_room(self) -> bool:
+        """Whether a place is free. If none is, the address with the most clients loses its oldest."""
+        with self._changed:
+            if len(self._hosts) >= self._most and self._since:
+                counts = Counter(self._hosts.values())
+                oldest = max(self._since, key=lambda link: counts[self._hosts[link]])
+                if time.monotonic() - self._since[oldest] >= _SLOW:
+                    self._cut(oldest)
+            return self._changed.wait_for(lambda: len(self._hosts) < self._most, _LOOK)
+
+    def _accept(self) -> None:
+        try:
+            link, peer = self._listener.accept()
+        except OSError as error:
+            if error.errno in (errno.EINVAL, errno.EBADF):
+                raise
+            time.sleep(_LOOK)
+            return
+        with self._changed:
+            self._hosts[link], self._since[link] = peer[0], time.monotonic()
+        try:
+            threading.Thread(target=self._attend, args=[link], daemon=True).start()
+        except RuntimeError:  # out of threads
+            self._release(link)
+            time.sleep(_LOOK)
+
+    def _attend(self, link: socket.socket) -> None:
+        try:
+            with suppress(OSError):
+                self._serve(link)
+        finally:
+            self._release(link)
+
+    def _release(self, link: socket.socket) -> None:
+        with self._changed:
+            self._since.pop(link, None)
+            if self._hosts.pop(link, None) is not None:
+                link.close()
+                self._changed.notify()
