@@ -42,14 +42,14 @@ static const char help[] =
 	"  75   the job was saved and ended: start the container again\n"
 	"  127  CMD could not be executed\n";
 
-enum { FOR_AGENT = 1, JOB_ID, ON_SIGNAL, WAIT, SOCKET, IO_URING, VERSION, HELP = 'h' };
+enum { FOR_AGENT = 1, JOB_ID, ON_SIGNAL, GRACE, WAIT, SOCKET, IO_URING, VERSION, HELP = 'h' };
 
 static const struct option known[] = {
 	{ "job-id", required_argument, NULL, JOB_ID },
 	{ "nnodes", required_argument, NULL, FOR_AGENT },
 	{ "node-rank", required_argument, NULL, FOR_AGENT },
 	{ "label", required_argument, NULL, FOR_AGENT },
-	{ "grace", required_argument, NULL, FOR_AGENT },
+	{ "grace", required_argument, NULL, GRACE },
 	{ "files", required_argument, NULL, FOR_AGENT },
 	{ "gpu", no_argument, NULL, FOR_AGENT },
 	{ "on-signal", required_argument, NULL, ON_SIGNAL },
@@ -92,15 +92,22 @@ static int signal_of(const char *name)
 	wrong("--on-signal takes USR1, USR2, TERM, HUP, INT, XCPU or WINCH, not ", name);
 }
 
+/* Reads what parse_duration of coordinator/settings.py does; 0 for anything else. */
 static double seconds_of(const char *text)
 {
-	char *unit;
-	double number = strtod(text, &unit);
-	int factor = !*unit || !strcmp(unit, "s") ? 1 : !strcmp(unit, "m") ? 60 : !strcmp(unit, "h") ? 3600 : 0;
+	static const struct { const char *name; double seconds; } units[] = {
+		{ "", 1 }, { "ms", 0.001 }, { "s", 1 }, { "m", 60 }, { "h", 3600 }, { "d", 86400 },
+	};
+	char plain[64] = "", *unit;
 
-	if (!factor || !(number > 0))
-		wrong("--wait takes a time such as 90s, 10m or 2h, not ", text);
-	return number * factor;
+	for (size_t size = 0; *text && size < sizeof(plain) - 1; text++)
+		if (*text != '_' && *text != ' ')
+			plain[size++] = *text;
+	double number = strtod(plain, &unit);
+	for (size_t i = 0; i < sizeof(units) / sizeof(*units); i++)
+		if (number > 0 && !strcmp(unit, units[i].name))
+			return number * units[i].seconds;
+	return 0;
 }
 
 void cw_read_options(struct options *o, int argc, char **argv)
@@ -112,6 +119,7 @@ void cw_read_options(struct options *o, int argc, char **argv)
 	snprintf(o->socket, sizeof(o->socket), "%s/standby.sock", folder);
 	add(o, "folder", folder);
 	o->wait = 600;
+	o->grace = 30;
 	opterr = 0;
 	for (int at = optind; (found = getopt_long(argc, argv, "+h", known, &index)) != -1; at = optind) {
 		if (found == HELP || found == VERSION)
@@ -120,8 +128,10 @@ void cw_read_options(struct options *o, int argc, char **argv)
 			wrong("unknown option, or its value is missing: ", argv[at]);
 		if (found == ON_SIGNAL)
 			o->notice = signal_of(optarg);
-		if (found == WAIT)
-			o->wait = seconds_of(optarg);
+		if (found == GRACE) /* the agent refuses a wrong one */
+			o->grace = seconds_of(optarg);
+		if (found == WAIT && !(o->wait = seconds_of(optarg)))
+			wrong("--wait takes a time such as 90s, 10m or 2h, not ", optarg);
 		if (found == SOCKET)
 			snprintf(o->socket, sizeof(o->socket), "%s", optarg);
 		o->allow_io_uring |= found == IO_URING;

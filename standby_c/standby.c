@@ -43,6 +43,12 @@ static struct {
 	int tether; /* until its end */
 	int status; /* as of wait(2) */
 } job = { 0, -1, NO_STATUS };
+static struct {
+	int open; /* the agent has not dealt with it yet */
+	int agent; /* the connection on which it was sent */
+	int tries;
+	double came, next_try;
+} notice = { .agent = -1 };
 
 static _Noreturn void fail(const char *what)
 {
@@ -234,33 +240,70 @@ static void read_tether(void)
 	}
 }
 
-/* Until the job has ended, and the agent has answered a notice. */
+/* The agent is away or full, has died, or has refused. All of that may pass. */
+static void retry_notice(const char *why)
+{
+	notice.next_try = now() + RETRY_MS / 1e3;
+	notice.open = notice.next_try < notice.came + options.grace;
+	if (!notice.open)
+		cw_say("the job could not be saved within --grace: the agent at %s: %s", options.socket, why);
+	else if (notice.tries == 1)
+		cw_say("the agent at %s: %s. Trying again while the grace lasts", options.socket, why);
+}
+
+static void send_notice(void)
+{
+	notice.tries++;
+	notice.agent = cw_ask(&options, "notice", (int)(now() - notice.came));
+	if (notice.agent < 0)
+		retry_notice(strerror(errno));
+}
+
+static void read_answer(void)
+{
+	static const char failed[] = "note the job could not be saved"; /* earlier agents send no `done` */
+	char *word = cw_hear(notice.agent);
+
+	if (word && (!strcmp(word, "done") || !strncmp(word, failed, sizeof(failed) - 1)))
+		notice.open = 0;
+	if (word)
+		return;
+	close(notice.agent);
+	notice.agent = -1;
+	if (notice.open && (job.child || job.tether >= 0))
+		retry_notice("it hung up");
+}
+
+/* Until the job has ended, and the agent has answered a notice that it got. */
 static void tend(void)
 {
-	int saving = -1, withheld = 0;
+	int withheld = 0;
 
-	while (job.child || job.tether >= 0 || saving >= 0) {
+	while (job.child || job.tether >= 0 || notice.agent >= 0) {
 		struct pollfd ready[] = { { .fd = signals, .events = POLLIN },
 					  { .fd = job.tether, .events = POLLIN },
-					  { .fd = saving, .events = POLLIN } };
+					  { .fd = notice.agent, .events = POLLIN } };
 
-		poll(ready, 3, FOR_EVER);
+		poll(ready, 3, notice.open && notice.agent < 0 ? RETRY_MS : FOR_EVER);
 		if (ready[1].revents)
 			read_tether();
-		if (ready[2].revents && !cw_hear(saving)) {
-			close(saving);
-			saving = -1;
-		}
 		int number = next_signal();
+		if (ready[2].revents)
+			read_answer();
 		if (is_notice(number)) {
 			withheld = asks_to_end(number) ? number : withheld;
-			if (saving < 0 && (saving = cw_ask(&options, "notice", 0)) < 0)
-				cw_say("the job could not be saved: no agent at %s: %s", options.socket, strerror(errno));
+			if (!notice.open && notice.agent < 0) {
+				notice.open = 1;
+				notice.tries = 0;
+				notice.came = notice.next_try = now();
+			}
 		} else if (number) {
 			pass_on(number);
 		}
-		if (withheld && saving < 0) { /* a job that was not saved gets its chance to shut down */
-			pass_on(withheld);
+		if (notice.open && notice.agent < 0 && now() >= notice.next_try)
+			send_notice();
+		if (withheld && !notice.open && notice.agent < 0) {
+			pass_on(withheld); /* a job that was not saved gets its chance to shut down */
 			withheld = 0;
 		}
 	}

@@ -14,7 +14,7 @@ enum { MESSAGE = 16384 };
 struct options {
 	char **command;
 	char socket[PATH_MAX + 16];
-	double wait; /* seconds */
+	double wait, grace; /* seconds */
 	int notice; /* signal, or 0 */
 	int allow_io_uring;
 	char fields[MESSAGE - 64]; /* for the agent: NAME=VALUE, each ended by NUL */

@@ -45,10 +45,11 @@ def answer(caller: Caller, others: Sequence[Standby], word: Mapping[str, Any]) -
         answers_of(ask_all({s.tree: partial(clients[s.node].answer, s.target.key, word) for s in others}))
 
 
-def pass_notice(caller: Caller) -> None:
-    """Give the notice to the standby of tree 0."""
+def pass_notice(caller: Caller) -> bool:
+    """Give the notice to the standby of tree 0; false if no node that answers has that tree."""
     cluster = _cluster(caller)
     leads = [node for node, facts in _awake(caller, cluster).items() if 0 in facts.running_trees]
     with cluster.connect(leads) as clients:
         for client in clients.values():
             client.notice(caller.job)
+    return bool(leads)

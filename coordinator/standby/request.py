@@ -27,7 +27,8 @@ class Request:
 
     kind: str
     number: int
-    """For `begin` the descriptor of the tether; for `ended` the job's status as of wait(2)."""
+    """For `begin` the descriptor of the tether; for `notice` the seconds since it came; for `ended` the
+    job's status as of wait(2)."""
     job: str
     tree: int
     trees: int

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
+from datetime import timedelta
 
 from cw_snapshot.coordinator.lead.finding import site_of
 from cw_snapshot.coordinator.lead.requests import TakeRequest
@@ -12,23 +13,25 @@ from cw_snapshot.coordinator.lead.take import take
 from cw_snapshot.coordinator.opening import open_repository
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.resume.notice import Notice
-from cw_snapshot.coordinator.standby.caller import Caller
+from cw_snapshot.coordinator.standby.caller import Caller, send
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import label, together
 from cw_snapshot.snapshot.kernel import procfs
 
+_PASS_AGAIN = timedelta(seconds=2)
+
 
 def save(caller: Caller) -> None:
-    """Returns when the job has ended, or can't be saved."""
-    if not _runs(caller):
-        return
+    """Returns when the job has ended, or can't be saved. Unless it hears `done`, the standby asks again."""
+    left = caller.request.grace - timedelta(seconds=caller.request.number)
     try:
         if caller.request.tree == 0:
-            Notice(signal.SIGTERM, caller.request.grace, caller.tell).insist(lambda: _take(caller))
-        else:
-            _ask_lead(caller)
+            Notice(signal.SIGTERM, left, caller.tell).insist(lambda: _take(caller))
+        elif _runs(caller):
+            _ask_lead(caller, left)
     except CwError as error:
         caller.tell(f"the job could not be saved: {error}")
+    send(caller.connection, "done")
 
 
 def _runs(caller: Caller) -> bool:
@@ -51,15 +54,26 @@ def _take(caller: Caller) -> None:
     caller.tell(f"saved as {report.snapshot}")
 
 
-def _ask_lead(caller: Caller) -> None:
+def _ask_lead(caller: Caller, left: timedelta) -> None:
     """All containers may get their notice at once, so only one leads the take."""
-    from cw_snapshot.coordinator.standby.peers import pass_notice  # gRPC is slow to import
-
-    deadline = time.monotonic() + caller.request.grace.total_seconds()
-    pass_notice(caller)
+    deadline, passed = time.monotonic() + left.total_seconds(), _pass_on(caller, first=True)
     while _runs(caller):
         # A signal must not end a tree whose take is under way.
         if time.monotonic() > deadline and not caller.is_busy():
-            caller.tell("the job was not saved within --grace; the log of container 0 says why")
+            why = "the log of container 0 says why" if passed else "container 0 was not reached"
+            caller.tell(f"the job was not saved within --grace; {why}")
             return
-        time.sleep(deadlines.LOOK.total_seconds())
+        time.sleep((deadlines.LOOK if passed else _PASS_AGAIN).total_seconds())
+        passed = passed or not _runs(caller) or _pass_on(caller, first=False)
+
+
+def _pass_on(caller: Caller, *, first: bool) -> bool:
+    """Whether the standby of tree 0 has the notice now. Its agent may be restarting."""
+    from cw_snapshot.coordinator.standby.peers import pass_notice  # gRPC is slow to import
+
+    try:
+        return pass_notice(caller)
+    except CwError as error:
+        if first:
+            caller.tell(f"{error.message} Trying again while the grace lasts")
+        return False

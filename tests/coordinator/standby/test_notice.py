@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 import subprocess
+import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -69,3 +70,31 @@ def test_a_notice_just_after_a_take_has_ended_the_job_keeps_the_status(agent):
             deliver(process, signal.SIGTERM)
             connection.send(b"exit 75")
         assert process.wait() == 75
+
+
+def test_a_notice_is_sent_until_the_agent_has_dealt_with_it(agent):
+    with standby("TERM", "--grace=1_000 s", "sleep", "infinity") as process:
+        with asked(agent, "begin") as connection:
+            start(connection)
+        Path("s").rename("away")
+        deliver(process, signal.SIGTERM)
+        time.sleep(0.2)
+        Path("away").rename("s")
+        agent.accept()[0].close()  # as a full agent does
+        with asked(agent, "notice") as connection:
+            connection.send(b"refused 1")
+        with agent.accept()[0] as connection:
+            assert parse(connection.recv(MESSAGE), {}).number >= 1, "seconds of the grace that are gone"
+            connection.send(b"done")
+        asked(agent, "ended").close()
+        assert process.wait() == 128 + signal.SIGTERM
+
+
+def test_the_job_gets_the_signal_when_the_grace_is_over(agent, capfd):
+    with standby("TERM", "--grace=600ms", "sleep", "infinity") as process:
+        with asked(agent, "begin") as connection:
+            start(connection)
+        agent.close()
+        process.terminate()
+        assert process.wait(60) == 128 + signal.SIGTERM
+    assert "could not be saved within --grace" in capfd.readouterr().err
