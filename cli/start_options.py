@@ -148,6 +148,11 @@ def tell_start(request: StartRequest, *, on_nodes: bool) -> None:
             f"note: job {request.job} does not get {', '.join(dropped)}, which may open the snapshot "
             "store. If it needs them, give --pass-env NAME or --pass-env 'AWS_*'"
         )
+    if odd := allocation.odd_variables(caller_environment()):
+        note(
+            f"warning: {', '.join(odd)} of job {request.job} is ignored: Slurm sets no such value. Policies "
+            "will lack its label or time limit"
+        )
     if request.gpu:
         note(_gpu_note(request.job, on_nodes=on_nodes))
     lost = f"{request.stdin.file}, which the nodes may not have" if request.stdin.file else ""

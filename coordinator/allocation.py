@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import subprocess
 import time
 from collections.abc import Callable, Mapping
@@ -19,11 +20,40 @@ _LABELS = {
     "slurm.user": "SLURM_JOB_USER",
 }
 """Labels that a job in an allocation gets automatically, besides its number."""
+LONGEST_VALUE = 256
+"""Characters of a partition's, account's or user's name."""
+_NAME, _NUMBER = f".{{1,{LONGEST_VALUE}}}", "[0-9]{1,10}"
+_FORMS = dict.fromkeys(_LABELS.values(), _NAME) | {
+    "SLURM_JOB_ID": f"{_NUMBER}(_{_NUMBER})?",
+    "SLURM_ARRAY_JOB_ID": _NUMBER,
+    "SLURM_ARRAY_TASK_ID": _NUMBER,
+    "SLURM_JOB_END_TIME": _NUMBER,
+}
+"""What Slurm puts into the variables that we record. A user can put anything there."""
 _ANSWER_SECONDS = 10.0
 _PATIENCE = 0.1
 """Query an allocation again after this fraction of its remaining time. Its limit may change, but the
 controller of thousands of nodes must not be polled constantly."""
 _SOONEST, _LATEST = 60.0, 3600.0
+
+
+def _has_form(name: str, value: str) -> bool:
+    return bool(re.fullmatch(_FORMS[name], value)) and value.isprintable()
+
+
+def _variable(environment: Mapping[str, str], name: str) -> str | None:
+    value = environment.get(name, "")
+    return value if _has_form(name, value) else None
+
+
+def odd_variables(environment: Mapping[str, str]) -> list[str]:
+    """The variables that are ignored, because Slurm would not set them so."""
+    return [name for name in _FORMS if environment.get(name) and not _variable(environment, name)]
+
+
+def plausible_end(end: object) -> float | None:
+    """The end time of a record; None unless Slurm could have given it. Earlier releases did not check."""
+    return end if isinstance(end, int | float) and 0 < end < 1e10 else None
 
 
 def allocation_end(environment: Mapping[str, str]) -> float | None:
@@ -32,16 +62,13 @@ def allocation_end(environment: Mapping[str, str]) -> float | None:
     Slurm sets SLURM_JOB_END_TIME for the allocation in which a command starts, so a restored process still
     has the value of its job's first allocation. Slurm 22.05 does not set it.
     """
-    try:
-        return float(int(environment["SLURM_JOB_END_TIME"])) or None
-    except (KeyError, ValueError):
-        return None
+    return float(_variable(environment, "SLURM_JOB_END_TIME") or 0) or None
 
 
 def labels_here(given: Mapping[str, str], environment: Mapping[str, str]) -> dict[str, str]:
     """Labels for a job started or restored here: the given ones, with this allocation's labels replacing
     those of an earlier one."""
-    ours = {label: environment[name] for label, name in _LABELS.items() if environment.get(name)}
+    ours = {label: value for label, name in _LABELS.items() if (value := _variable(environment, name))}
     if number := _number(environment):
         ours[JOB] = number
     return {key: value for key, value in given.items() if key != JOB and key not in _LABELS} | ours
@@ -51,7 +78,8 @@ def _number(environment: Mapping[str, str]) -> str | None:
     """The id that Slurm's commands use for a job. One task of an array has the number of the whole array
     as its SLURM_JOB_ID: `scontrol requeue` of that would kill all the others."""
     array, task = environment.get("SLURM_ARRAY_JOB_ID"), environment.get("SLURM_ARRAY_TASK_ID")
-    return f"{array}_{task}" if array and task else environment.get("SLURM_JOB_ID")
+    number = f"{array}_{task}" if array and task else environment.get("SLURM_JOB_ID", "")
+    return number if _has_form("SLURM_JOB_ID", number) else None
 
 
 def started_again(environment: Mapping[str, str]) -> bool:
@@ -82,7 +110,13 @@ def ask_for_end(job: str) -> float | None:
     environment = {**os.environ, "SLURM_TIME_FORMAT": "%s"}
     try:
         done = subprocess.run(
-            command, env=environment, capture_output=True, text=True, timeout=_ANSWER_SECONDS, check=False
+            command,
+            env=environment,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=_ANSWER_SECONDS,
+            check=False,
         )
     except (OSError, subprocess.TimeoutExpired):
         return None
@@ -97,7 +131,12 @@ def requeue(environment: Mapping[str, str]) -> str | None:
         return "this is not a Slurm job"
     try:
         done = subprocess.run(
-            ["scontrol", "requeue", job], capture_output=True, text=True, timeout=_ANSWER_SECONDS, check=False
+            ["scontrol", "requeue", job],
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=_ANSWER_SECONDS,
+            check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"scontrol requeue {job}: {error}"
@@ -113,7 +152,11 @@ class Ends:
         self._ask = ask
         self._clock = clock
         self._known: dict[str, tuple[float, float | None]] = {}
-        """Per Slurm job: when to ask again, and the last answer."""
+        """Per Slurm job: when to ask again, and the last answer. Never what a job told: any job can name any
+        number."""
+        self._minute = self._waited = 0.0
+        """When the current minute began, and how long Slurm has kept us waiting in it. That is limited, so
+        that the number of jobs does not multiply the delay of a poll."""
 
     def of(self, labels: Mapping[str, str], told: float | None) -> float | None:
         """When a job's allocation ends; None if it has no limit or the limit is unknown.
@@ -121,14 +164,17 @@ class Ends:
         :param labels: the job's labels.
         :param told: the end time known at the job's start; applies until Slurm answers.
         """
-        job = labels.get(JOB)
-        if job is None:
+        job = labels.get(JOB, "")
+        if not _has_form("SLURM_JOB_ID", job):
             return told
         now = self._clock()
-        again, end = self._known.get(job, (now, told))
-        if now >= again:
-            answer = self._ask(job)
-            end = end if answer is None else answer
-            left = _SOONEST if end is None else (end - now) * _PATIENCE
-            self._known[job] = now + min(max(left, _SOONEST), _LATEST), end
-        return None if end == math.inf else end
+        if not 0 <= now - self._minute < _SOONEST:
+            self._minute, self._waited = now, 0.0
+            self._known = {key: known for key, known in self._known.items() if known[0] > now - _LATEST}
+        again, answer = self._known.get(job, (now, None))
+        if now >= again and self._waited < _ANSWER_SECONDS:
+            answer = self._ask(job) or answer
+            self._waited += self._clock() - now
+            left = _SOONEST if answer is None else (answer - now) * _PATIENCE
+            self._known[job] = now + min(max(left, _SOONEST), _LATEST), answer
+        return None if answer == math.inf else answer or told

@@ -105,6 +105,7 @@ def _start(plan: LabPlan, folder: Path, node: Node) -> subprocess.Popen[str]:
             stdout=subprocess.PIPE,
             stderr=log,
             text=True,
+            errors="replace",
             cwd="/",
             env={**environment, **kept},
             start_new_session=True,

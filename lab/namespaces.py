@@ -58,7 +58,13 @@ def run(command: Sequence[str], given: str = "") -> str:
     """
     try:
         done = subprocess.run(
-            command, input=given, capture_output=True, text=True, check=False, pass_fds=[*inherited]
+            command,
+            input=given,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+            pass_fds=[*inherited],
         )
     except OSError as error:
         raise IpFailedError(command=command[0], why=error.strerror) from error

@@ -359,6 +359,7 @@ def put_right(folder: Path) -> list[str]:
         [program("cw-guard"), "--now", folder],
         capture_output=True,
         text=True,
+        errors="replace",
         check=False,
         start_new_session=True,  # Ctrl-Z is meant for the command
     )

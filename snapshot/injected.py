@@ -51,6 +51,7 @@ def run(calls: Sequence[Call], limit: timedelta) -> str:
             input="\n".join(_line(call, code[call.tid]) for call in calls),
             stdout=subprocess.PIPE,
             text=True,
+            errors="replace",
             timeout=limit.total_seconds(),
             check=True,
         )

@@ -157,6 +157,7 @@ def own_addresses(addresses: Iterable[str]) -> None:
         input="\n".join(lines) + "\n",
         capture_output=True,
         text=True,
+        errors="replace",
         check=False,
     )
     if done.returncode:

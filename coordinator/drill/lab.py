@@ -70,7 +70,11 @@ def restore_on_lab(
     empty_folders([Path("/run/netns"), Path("/run/cw-snapshot")])
     words = ["lab", "up", "--lab", _LAB, "--nodes", str(len(commit.nodes)), "--nics", "1", "--json"]
     done = subprocess.run(
-        [sys.executable, "-I", "-m", "cw_snapshot.cli", *words], capture_output=True, text=True, check=False
+        [sys.executable, "-I", "-m", "cw_snapshot.cli", *words],
+        capture_output=True,
+        text=True,
+        errors="replace",
+        check=False,
     )
     if done.returncode:
         raise NoDrillLabError(evidence=done.stderr.splitlines())

@@ -99,7 +99,7 @@ class _Reading:
         """Note a failure and continue after the block. A damaged record may have any shape."""
         try:
             yield
-        except (CwError, OSError, LookupError, TypeError, ValueError, AttributeError) as error:
+        except Exception as error:
             self._unread.append(f"{what}: {remote_facts.describe(error)}")
 
     def _knows(self, name: str) -> bool:

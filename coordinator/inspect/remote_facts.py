@@ -137,6 +137,8 @@ def states(settings: Settings, jobs: Sequence[ClusterJob]) -> Iterator[tuple[str
             answers = list(trees_of(job, cluster).values())
         except CwError as error:
             answers = [error]
+        except Exception as error:  # a damaged record may have any shape
+            return job.id, "unknown", [f"job {job.id}: {describe(error)}"]
         if errors := [answer.message for answer in answers if isinstance(answer, CwError)]:
             return job.id, "unknown", errors
         trees = [answer for answer in answers if not isinstance(answer, CwError)]

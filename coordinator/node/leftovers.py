@@ -105,6 +105,7 @@ def _criu_tables() -> list[str]:
             [tool("nft"), "list", "tables"],
             capture_output=True,
             text=True,
+            errors="replace",
             timeout=_TIMEOUT_SECONDS,
             check=False,
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
@@ -27,14 +28,18 @@ class CachedTakes:
         names = {path.name for path in self._folder.glob("*-take-*") if not records.is_part(path.name)}
         self._read &= names
         for name in names - self._read:
-            if not (record := records.read_record(self._folder / name)):
-                continue
-            if records.standing(record) != records.RUNNING:
-                self._read.add(name)
-            if cached := records.read_recoverable(self._folder / name):
-                self._not_durable.add(cached["snapshot"])
-                if record["outcome"] == "ok":
-                    self._not_durable.remove(cached["snapshot"])
-                begun = datetime.fromisoformat(record["begun"]).timestamp()
-                self._newest[record["job"]] = max(begun, self._newest.get(record["job"], 0.0))
+            with suppress(Exception):  # a damaged record may have any shape; the page names it
+                self._read_take(name)
         return self._newest
+
+    def _read_take(self, name: str) -> None:
+        if not (record := records.read_record(self._folder / name)):
+            return
+        if records.standing(record) != records.RUNNING:
+            self._read.add(name)
+        if cached := records.read_recoverable(self._folder / name):
+            self._not_durable.add(cached["snapshot"])
+            if record["outcome"] == "ok":
+                self._not_durable.remove(cached["snapshot"])
+            begun = datetime.fromisoformat(record["begun"]).timestamp()
+            self._newest[record["job"]] = max(begun, self._newest.get(record["job"], 0.0))

@@ -30,7 +30,8 @@ _BUSY = 5.0
 
 _NOTICE_RETRY = 1.0
 _NOTICE_TRIES = 5
-"""Preemption leaves no time to back off. After this many failures, assume that the node stays."""
+"""Preemption leaves no time to back off. After this many failures, tries slow down to :data:`_BUSY`; once
+the grace is over too, assume that the node stays."""
 
 
 class Why(Enum):
@@ -98,6 +99,8 @@ class Watched:
     """When its allocation ends, on the wall clock."""
     healed: float | None = None
     """Ticks at which it was recovered or moved."""
+    grace: float = 0.0
+    """Seconds for which a run before the end is tried again."""
 
 
 class Past(NamedTuple):
@@ -207,8 +210,11 @@ def begin(job: Watched, past: Past, why: Why, now: Now) -> Past:
     )
 
 
-def end(job: Watched, past: Past, why: Why, outcome: Outcome, now: Now) -> Past:
-    """Record the end of a run."""
+def end(job: Watched, past: Past, why: Why, outcome: Outcome, now: Now, urgent_for: float = 0.0) -> Past:
+    """Record the end of a run.
+
+    :param urgent_for: for a run before the end, the seconds since its first try began.
+    """
     cursor = past.cursor
     if not job.timing.queue:
         cursor = max(cursor, now.wall - _spread(job))
@@ -225,8 +231,9 @@ def end(job: Watched, past: Past, why: Why, outcome: Outcome, now: Now) -> Past:
     noticed, tries = past.noticed, past.tries
     if why in BEFORE_THE_END:
         tries += outcome is Outcome.FAILED
-        noticed = outcome in (Outcome.BUSY, Outcome.FAILED) and tries < _NOTICE_TRIES
-        retry = now.ticks + _NOTICE_RETRY if noticed else retry
+        quick = tries < _NOTICE_TRIES
+        noticed = outcome in (Outcome.BUSY, Outcome.FAILED) and (quick or urgent_for < job.grace)
+        retry = now.ticks + (_NOTICE_RETRY if quick else _BUSY) if noticed else retry
     return past._replace(
         cursor=cursor, ended=now.ticks, failures=failures, retry=retry, noticed=noticed, tries=tries
     )

@@ -10,6 +10,7 @@ from datetime import datetime
 from cw_snapshot.coordinator.allocation import Ends
 from cw_snapshot.coordinator.policy.cached import CachedTakes
 from cw_snapshot.coordinator.policy.clocks import Now
+from cw_snapshot.coordinator.policy.job_errors import checked, failing_alone
 from cw_snapshot.coordinator.policy.pod_facts import PodFacts
 from cw_snapshot.coordinator.policy.rules import Job
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
@@ -54,11 +55,12 @@ def movable_jobs(settings: Settings, over: Over) -> list[Job]:
     """
     jobs = ClusterJobs(settings.state_dir)
     known = filter(None, readable(jobs.names(), jobs.find, lambda _: None))
-    return [
-        Job(job.id, job.incarnation, 0.0, job.labels)
-        for job in sorted(known, key=lambda job: job.started, reverse=True)
-        if not job.stopped and over.get(job.id) != job and not _namespace(job.owner)
-    ]
+    movable = []
+    for job in sorted(known, key=lambda job: str(job.started), reverse=True):
+        with failing_alone(job.id, lambda _: None):  # the runner's poll reports it
+            if not job.stopped and over.get(job.id) != job and not _namespace(job.owner):
+                movable.append(checked(Job(job.id, job.incarnation, 0.0, job.labels)))
+    return movable
 
 
 def _namespace(owner: str) -> str:
@@ -71,23 +73,17 @@ def _of_node(store: JobStore, tell: Tell) -> Iterator[Job]:
     for view in readable(store.names(), store.find, tell):
         record = view.record
         if view.state is JobState.RUNNING:
-            begun = record.init_starttime / _TICKS  # since boot, see proc(5)
-            yield Job(
-                record.id,
-                record.incarnation,
-                begun,
-                record.labels,
-                limit=record.ends,
-                namespace=_namespace(record.owner),
-                owner=owner_of(record),
-            )
+            with failing_alone(record.id, tell):
+                begun = record.init_starttime / _TICKS  # since boot, see proc(5)
+                job = Job(record.id, record.incarnation, begun, record.labels, limit=record.ends)
+                yield checked(replace(job, namespace=_namespace(record.owner), owner=owner_of(record)))
 
 
 def _of_nodes(
     settings: Settings, now: Now, tell: Tell, takes: CachedTakes | None, over: Over
 ) -> Iterator[Job]:
     jobs = ClusterJobs(settings.state_dir)
-    known = [job for job in readable(jobs.names(), jobs.find, tell) if job and over.get(job.id) != job]
+    known = [job for job in readable(jobs.names(), jobs.find, tell) if job and over.get(str(job.id)) != job]
     if settings.cluster is None or not known:
         return
     # gRPC takes as much memory as all the rest of a runner.
@@ -96,10 +92,12 @@ def _of_nodes(
 
     cluster, cached = Cluster.load(settings.cluster), takes.not_durable() if takes else ()
     for job in known:
-        if may_run(jobs, job, cluster, tell):
+        with failing_alone(job.id, tell):
+            if not may_run(jobs, job, cluster, tell):
+                continue
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())
             # Whole seconds keep the value stable.
-            yield Job(
+            found = Job(
                 job.id,
                 job.incarnation,
                 round(min(begun, now.ticks)),
@@ -111,3 +109,4 @@ def _of_nodes(
                 from_caches=job.restored_from in cached,
                 owner=owner_of(job),
             )
+            yield checked(found)

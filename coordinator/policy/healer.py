@@ -22,7 +22,6 @@ from cw_snapshot.coordinator.policy.remedies import HOUR, Chart
 from cw_snapshot.coordinator.policy.rules import Job, Rules, assign, rules_of
 from cw_snapshot.coordinator.policy.work import RealWork
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.errors import CwError
 
 _BEAT = timedelta(seconds=0.5)
 _LIST = timedelta(seconds=2)
@@ -59,7 +58,7 @@ class Healer:
         self._shared.on_healed = on_healed
         try:
             while True:
-                with suppress(CwError, OSError):  # the runner reports that jobs can't be listed
+                with suppress(Exception):  # the runner reports that jobs can't be listed
                     await self._list()
                 await asyncio.sleep(_LIST.total_seconds())
         finally:
@@ -89,7 +88,7 @@ class Healer:
         """What happens to a job while no policy heals it is not made up for later."""
         charts, now = self._shared.charts, self._shared.now()
         for job in set(charts.names()) - self._shared.cases.keys():
-            with suppress(CwError):
+            with suppress(Exception):  # a damaged chart is reported when its job is healed
                 if (chart := charts.of(job, now)).watched is not None or chart.unfinished:
                     charts.save(job, replace(chart, watched=None, recovering=False, moving=False), now)
         self._swept = True
@@ -101,7 +100,7 @@ class Healer:
         case = Case(job, rules, work, Examiner(self._settings, self._read_at), self._shared, Chart())
         try:
             case.chart = self._shared.charts.of(job, self._shared.now())
-        except (CwError, OSError) as error:
+        except Exception as error:
             case.tell(f"its budget of moves counts as spent for an hour: {error}")
             case.record(Chart(moves=[case.ticks] * (rules.migrate.per_hour if rules.migrate else 1)))
         return case

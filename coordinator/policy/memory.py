@@ -5,15 +5,19 @@ Format: docs/internals/policy.md.
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields
 from datetime import timedelta
 from enum import Enum
+from functools import cache
 from pathlib import Path
 from statistics import median
 from typing import Any
+
+from pydantic import ConfigDict, TypeAdapter
 
 from cw_snapshot.coordinator.policy import due
 from cw_snapshot.coordinator.policy.clocks import Now
@@ -150,6 +154,12 @@ class JobMemory:
         return memory
 
 
+@cache
+def _types() -> TypeAdapter[tuple[dict[Task, Past], Story]]:
+    """A value of the wrong type would fail later, in code that serves all jobs."""
+    return TypeAdapter(tuple[dict[Task, Past], Story], config=ConfigDict(allow_inf_nan=False))
+
+
 class Memory:
     """The documents in the state directory."""
 
@@ -163,7 +173,7 @@ class Memory:
 
         :param runs: whether a runner is active. If not, unfinished runs were interrupted.
         """
-        with suppress(StateDamagedError, KeyError, TypeError, ValueError):
+        with suppress(StateDamagedError, KeyError, TypeError, ValueError, AttributeError, OverflowError):
             return self._parse(read_json(self._folder / f"{job}.json"), now, runs=runs)
         return JobMemory()
 
@@ -190,11 +200,15 @@ class Memory:
     def _parse(self, document: Mapping[str, Any], now: Now, *, runs: bool) -> JobMemory:
         if document["schema"] != SCHEMA:
             raise ValueError(document["schema"])
-        pasts = {Task(name): Past(**past) for name, past in document["runs"].items()}
+        known = {name: value for name, value in document["story"].items() if name in _STORY}
+        pasts, story = _types().validate_python((document["runs"], known))
+        counts = story.good, story.deleted, story.seen_bytes, story.stored_bytes, *story.failed.values()
+        if max(map(abs, [*counts, *(past.failures for past in pasts.values())])) > sys.maxsize:
+            raise ValueError("a count is too large for a metric")
+        "".join([*story.failed, *story.phases]).encode()  # labels of metrics must be UTF-8
         saved = Now(document["wall"], document["ticks"])
         for task, past in pasts.items():
             if document["boot"] != self._boot:
                 past = due.after_boot(past, now, saved.wall_at(past.begun or saved.ticks))
             pasts[task] = past if runs else due.cut_off(past, now)
-        known = {name: value for name, value in document["story"].items() if name in _STORY}
-        return JobMemory(pasts, Story(**known))
+        return JobMemory(pasts, story)

@@ -33,23 +33,31 @@ class PodFacts:
         self._pods = {path: self._pods.get(path) for path in map(_path, jobs) if path}
         if self._pods:
             try:
-                self._ask(api := self._api())
+                self._ask(api := self._api(), tell)
                 self._read_taints(api, {node for job in jobs for node in self._nodes(job)})
             except CwError as error:
                 tell(str(error))
         return [self._described(job) for job in jobs]
 
-    def _ask(self, api: Api) -> None:
+    def _ask(self, api: Api, tell: Callable[[str], None]) -> None:
+        failed = []
         for path, known in self._pods.items():
             # After `kubectl delete --force` a pod is gone before its processes are.
             gone = replace(known, deleted=True) if known else None
-            self._pods[path] = api.get(path, Pod.from_json) or gone
+            try:
+                self._pods[path] = api.get(path, Pod.from_json) or gone
+            except CwError as error:
+                if isinstance(error.__cause__, OSError):  # the server is away, for the other pods too
+                    raise
+                failed.append(error)
         cordoned = api.get(
             "/api/v1/nodes",
             lambda nodes: {node["metadata"]["name"] for node in nodes["items"]},
             fieldSelector="spec.unschedulable=true",
         )
         self._cordoned = cordoned or set()
+        if failed:
+            tell(str(failed[0]))
 
     def _read_taints(self, api: Api, nodes: set[str]) -> None:
         known = {node: drains for node, drains in self._drains.items() if node in nodes}

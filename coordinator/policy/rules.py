@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from fnmatch import fnmatchcase
-from typing import TypeVar
+from typing import Any, TypeVar
 from zoneinfo import ZoneInfo
 
 from cw_snapshot.coordinator import allocation
@@ -245,3 +246,21 @@ def timing(rules: Rules, job: Job, measured: Measured) -> Timing:
         jitter=schedule.jitter.total_seconds(),
         queue=rules.queue,
     )
+
+
+def grace_of(rules: Rules, job: Job) -> float:
+    """Seconds for which a triggered take is tried again. An evicted pod's time ends with the pod."""
+    return math.inf if "on_eviction" in job.notices & rules.pod_triggers else rules.grace.total_seconds()
+
+
+def shown_schedule(rules: Rules, when: Timing) -> dict[str, Any]:
+    """The value of `Story.schedule`."""
+    if rules.paused or rules.schedule is None:
+        return {}
+    return {
+        "every": when.every,
+        "cron": rules.schedule.cron,
+        "timezone": rules.schedule.timezone,
+        "start_after": when.start_after or 0.0,
+        "jitter": when.jitter,
+    }

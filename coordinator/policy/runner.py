@@ -22,9 +22,10 @@ from cw_snapshot.coordinator.policy.clocks import Now
 from cw_snapshot.coordinator.policy.document import PolicyDocument
 from cw_snapshot.coordinator.policy.due import BEFORE_THE_END, Outcome, Timing, Watched
 from cw_snapshot.coordinator.policy.healer import Healer
+from cw_snapshot.coordinator.policy.job_errors import failing_alone
 from cw_snapshot.coordinator.policy.memory import REPOSITORY, JobMemory, Memory, Task
 from cw_snapshot.coordinator.policy.reading import read_policy
-from cw_snapshot.coordinator.policy.rules import Job, Rules, assign, timing
+from cw_snapshot.coordinator.policy.rules import Job, Rules, assign, grace_of, shown_schedule, timing
 from cw_snapshot.coordinator.policy.timetable import Start, Timetable
 from cw_snapshot.coordinator.policy.work import Work
 from cw_snapshot.coordinator.state import make_private
@@ -229,15 +230,15 @@ class Runner:
         wrong = list[str]()
         try:
             jobs = await asyncio.to_thread(self.around.find_jobs, self.around.now(), wrong.append)
-            self._watch(jobs, self.around.now())
+            self._watch(jobs, self.around.now(), wrong.append)
             self._notice_pods(jobs)
-        except (CwError, OSError) as error:
+        except Exception as error:
             wrong.append(f"jobs can't be listed: {error}")
         try:
             self.around.metrics(self._memories, set(self._tables[Task.TAKE].jobs))
-        except OSError as error:
+        except Exception as error:
             wrong.append(f"metrics can't be written: {error}")
-        for line in wrong:
+        for line in dict.fromkeys(wrong):
             if line not in self._wrong:  # not on every poll
                 self.around.tell(line)
         self._wrong = wrong
@@ -253,30 +254,19 @@ class Runner:
         self._tables[Task.TAKE].parallel = self._document.parallel
         self.around.tell(f"read {self.path}")
 
-    def _watch(self, jobs: Sequence[Job], now: Now) -> None:
+    def _watch(self, jobs: Sequence[Job], now: Now, tell: Callable[[str], None]) -> None:
         """Pass the running jobs and their policies to the timetables."""
         before = set(self._tables[Task.TAKE].jobs)
         self._rules = assign(self._document, jobs)
         watched: dict[Task, dict[str, Watched]] = {task: {} for task in Task}
         schedules: dict[str, dict[str, Any]] = {name: {} for name in before}
         for job in jobs:
-            rules = self._rules.get(job.id)
-            if rules is None:
-                continue
-            memory = self._memories[job.id] = self._remember(job.id, now).of(job.owner)
-            memory.story.policy = rules.policy
-            if not job.from_caches:
-                memory.story.begun_at = round(now.wall_at(job.begun))
-            timings = {Task.TAKE: timing(rules, job, memory.story.measured())}
-            schedules[job.id] = _schedule(rules, timings[Task.TAKE])
-            if rules.verify and not rules.paused:
-                timings[Task.VERIFY] = Timing(every=rules.verify.every.total_seconds())
-            if rules.drill and not rules.paused:
-                timings[Task.DRILL] = Timing(every=rules.drill.every.total_seconds())
-            for task, when in timings.items():
-                watched[task][job.id] = Watched(job.id, job.incarnation, job.begun, when, job.limit)
-            if self.around.healer and not rules.stop and (healed := self.around.healer.healed_at(job)):
-                watched[Task.TAKE][job.id] = replace(watched[Task.TAKE][job.id], healed=healed)
+            if rules := self._rules.get(job.id):
+                with failing_alone(job.id, tell):
+                    tasks = self._tasks_of(job, rules, now)
+                    schedules[job.id] = shown_schedule(rules, tasks[Task.TAKE].timing)
+                    for task, one in tasks.items():
+                        watched[task][job.id] = one
         if self._document.prune and (keeping := [r for r in self._rules.values() if r.retention]):
             self._remember(REPOSITORY, now)
             self._rules[REPOSITORY] = keeping[0]
@@ -284,13 +274,13 @@ class Runner:
             watched[Task.PRUNE][REPOSITORY] = Watched(REPOSITORY, 0, 0.0, daily)
         for task, table in self._tables.items():
             pasts = {job: m.pasts[task] for job, m in self._memories.items() if task in m.pasts}
-            table.watch(watched[task], pasts, now)
-        after = set(watched[Task.TAKE])
+            table.watch(watched[task], pasts, now, tell)
+        after = set(self._tables[Task.TAKE].jobs)
         for name in sorted(after - before):
             self.around.tell(f"{name}: protected by policy {self._rules[name].policy}")
         for name, schedule in schedules.items():
             story = self._memories[name].story
-            if name not in before or story.schedule != schedule:
+            if (name in after and name not in before) or story.schedule != schedule:
                 story.schedule = schedule
                 self._save(name, now)
         for name in sorted(before - after):
@@ -298,12 +288,26 @@ class Runner:
         used = {job for table in self._tables.values() for job in (*table.jobs, *table.running)}
         self._memories = {job: memory for job, memory in self._memories.items() if job in used}
 
+    def _tasks_of(self, job: Job, rules: Rules, now: Now) -> dict[Task, Watched]:
+        memory = self._memories[job.id] = self._remember(job.id, now).of(job.owner)
+        story, healer = memory.story, self.around.healer
+        story.policy = rules.policy
+        if not job.from_caches:
+            story.begun_at = round(now.wall_at(job.begun))
+        take = Watched(job.id, job.incarnation, job.begun, timing(rules, job, story.measured()), job.limit)
+        healed = healer.healed_at(job) if healer and not rules.stop else None
+        tasks = {Task.TAKE: replace(take, healed=healed, grace=grace_of(rules, job))}
+        for task, wanted in ((Task.VERIFY, rules.verify), (Task.DRILL, rules.drill)):
+            if wanted and not rules.paused:
+                tasks[task] = replace(take, timing=Timing(every=wanted.every.total_seconds()))
+        return tasks
+
     def _notice_pods(self, jobs: Sequence[Job]) -> None:
         """Take a job once when its pod is evicted, and once when its node is cordoned."""
         notices = {
             (job.id, job.incarnation, trigger)
             for job in jobs
-            if (rules := self._rules.get(job.id)) and not rules.paused
+            if job.id in self._tables[Task.TAKE].jobs and not (rules := self._rules[job.id]).paused
             for trigger in job.notices & rules.pod_triggers
         }
         for name, _, trigger in sorted(notices - self._pod_notices):
@@ -370,19 +374,6 @@ class Runner:
             waits.append(self._next_look - time.monotonic())
         with suppress(TimeoutError):
             await asyncio.wait_for(self._woken.wait(), max(0.0, min(waits)) if waits else None)
-
-
-def _schedule(rules: Rules, when: Timing) -> dict[str, Any]:
-    """The value of `Story.schedule`."""
-    if rules.paused or rules.schedule is None:
-        return {}
-    return {
-        "every": when.every,
-        "cron": rules.schedule.cron,
-        "timezone": rules.schedule.timezone,
-        "start_after": when.start_after or 0.0,
-        "jitter": when.jitter,
-    }
 
 
 def _stamp(path: Path) -> tuple[int, int, int] | None:

@@ -11,13 +11,14 @@ return it again meanwhile. So a job never has two runs at once.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from heapq import heappop, heappush
 from typing import NamedTuple
 
 from cw_snapshot.coordinator.policy import due
 from cw_snapshot.coordinator.policy.clocks import Now
 from cw_snapshot.coordinator.policy.due import Due, Outcome, Past, Watched, Why
+from cw_snapshot.coordinator.policy.job_errors import failing_alone
 
 _SET = 1.0
 """Seconds by which the two clocks drift apart before one counts as having been set."""
@@ -51,29 +52,44 @@ class Timetable:
         """The number of each job's current entry."""
         self._urgent: dict[str, Due] = {}
         """Runs before a node is preempted."""
+        self._first_try: dict[str, float] = {}
+        """Ticks at which each job's last run began, not counting its retries after a notice."""
         self._offset: float | None = None
 
-    def watch(self, jobs: Mapping[str, Watched], pasts: Mapping[str, Past], now: Now) -> None:
+    def watch(
+        self,
+        jobs: Mapping[str, Watched],
+        pasts: Mapping[str, Past],
+        now: Now,
+        tell: Callable[[str], None] = print,
+    ) -> None:
         """Replace the set of watched jobs. Runs in progress are unaffected.
 
         :param pasts: the history of newly watched jobs.
+        :param tell: gets the error of a job that can't be planned, and is therefore not watched.
         """
         self._notice_clock(now)
-        for job in self.jobs.keys() - jobs.keys():
-            self._forget(job)
-            if job not in self.running:
-                del self.pasts[job]
         known, self.jobs = self.jobs, dict(jobs)
+        gone = known.keys() - jobs.keys()
         for job, watched in jobs.items():
             if known.get(job) == watched:
                 continue
-            past = self.pasts.get(job) or pasts.get(job)
-            if past is None or past.incarnation != watched.incarnation:
-                past = Past.first(watched, now)
-            elif job not in known:
-                past = due.clock_set(watched, past, now)
-            self.pasts[job] = past
-            self._plan(job, now)
+            gone.add(job)
+            with failing_alone(job, tell):
+                past = self.pasts.get(job) or pasts.get(job)
+                if past is None or past.incarnation != watched.incarnation:
+                    past = Past.first(watched, now)
+                elif job not in known:
+                    past = due.clock_set(watched, past, now)
+                self.pasts[job] = past
+                self._plan(job, now)
+                gone.remove(job)
+        for job in gone:
+            self._forget(job)
+            self.jobs.pop(job, None)
+            self._first_try.pop(job, None)
+            if job not in self.running:
+                self.pasts.pop(job, None)
 
     def start_due(self, now: Now) -> list[Start]:
         """The runs to start now, most overdue first."""
@@ -92,6 +108,8 @@ class Timetable:
 
     def _begin(self, job: str, why: Why, ticks: float, now: Now) -> Start:
         self._forget(job)
+        if not self.pasts[job].tries or why is not Why.NOTICE:
+            self._first_try[job] = now.ticks
         self.pasts[job] = due.begin(self.jobs[job], self.pasts[job], why, now)
         self.running[job] = Start(job, why, now.ticks - ticks)
         return self.running[job]
@@ -105,7 +123,8 @@ class Timetable:
             return
         past = self.pasts[job]
         if past.begun is not None:  # otherwise the job was restored, and this run was of its old incarnation
-            self.pasts[job] = due.end(self.jobs[job], past, start.why, outcome, now)
+            urgent_for = now.ticks - self._first_try.setdefault(job, now.ticks)
+            self.pasts[job] = due.end(self.jobs[job], past, start.why, outcome, now, urgent_for)
         self._plan(job, now)
 
     def notice(self, now: Now) -> list[str]:

@@ -15,11 +15,12 @@ from typing import Any, TypeVar
 from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
 from cw_snapshot.coordinator.records.presence import RUNNING_LOCK, lives, lives_out_of_sight, space_of
 from cw_snapshot.coordinator.state import make_private, read_json, read_record, write_json
-from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors import CwError, ExitCode, LimitError, UsageError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import Launched, host_pid
 
 _IDENTITY = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
+MOST_LABELS = 256
 
 T = TypeVar("T")
 
@@ -95,6 +96,8 @@ def parse_labels(texts: Iterable[str]) -> dict[str, str]:
         if not equals:
             raise UsageError(what=f"--label {text!r} is not of the form key=value")
         labels[check_identity("label", key)] = check_identity("label value", value)
+    if len(labels) > MOST_LABELS:
+        raise LimitError("labels of a job", str(MOST_LABELS), str(len(labels)), "give fewer.")
     return labels
 
 
@@ -282,6 +285,8 @@ def readable(names: Iterable[str], find: Callable[[str], T], tell: Callable[[str
             continue
         except CwError as error:
             tell(f"job {name}: {error.message}")
+        except Exception as error:  # a damaged record may have any shape
+            tell(f"job {name}: {type(error).__name__}: {error}")
 
 
 def tree_store(state_dir: Path, tree: int) -> JobStore:

@@ -99,13 +99,17 @@ class Criu:
             unshare := shutil.which(tool("unshare"))
         ):
             command = [unshare, "--mount-proc", "--", *command]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=_CHECK_SECONDS, check=False)
+        done = subprocess.run(
+            command, capture_output=True, text=True, errors="replace", timeout=_CHECK_SECONDS, check=False
+        )
         return done.returncode == 0, (done.stdout + done.stderr).strip()
 
 
 def _version(command: list[str]) -> tuple[int, ...] | None:
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=_CHECK_SECONDS, check=False)
+        done = subprocess.run(
+            command, capture_output=True, text=True, errors="replace", timeout=_CHECK_SECONDS, check=False
+        )
     except (OSError, subprocess.TimeoutExpired):
         return None
     match = re.search(r"^Version: (\d+(?:\.\d+)*)", done.stdout, re.MULTILINE)

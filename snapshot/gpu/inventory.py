@@ -114,7 +114,12 @@ def _ask(query: str, script: str) -> str:
     command = smi if shutil.which("nvidia-smi") else [sys.executable, "-I", "-c", script]
     try:
         done = subprocess.run(
-            command, capture_output=True, text=True, check=False, timeout=_LIMIT.total_seconds()
+            command,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+            timeout=_LIMIT.total_seconds(),
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise NoInventoryError(why=str(error)) from error

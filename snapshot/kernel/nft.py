@@ -82,7 +82,12 @@ def tables() -> list[tuple[str, str]]:
 def _run(commands: str) -> str:
     try:
         done = subprocess.run(
-            [tool("nft"), "-f", "-"], input=commands, capture_output=True, text=True, check=False
+            [tool("nft"), "-f", "-"],
+            input=commands,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
         )
     except OSError as error:
         raise NftError(error.strerror) from error

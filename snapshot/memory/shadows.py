@@ -45,6 +45,7 @@ class Shadows:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
+            errors="replace",
             start_new_session=True,
         )
         self._listener = threading.Thread(target=self._listen, name="shadow keeper", daemon=True)

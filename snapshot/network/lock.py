@@ -210,7 +210,7 @@ def close_silently(table: str, pids: Iterable[int]) -> None:
     :raises NetworkLockFailedError: some may remain.
     """
     command = [program("cw-guard"), "--silence", table, *map(str, pids)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if done.returncode:
         raise NetworkLockFailedError(why=done.stderr.strip() or f"cw-guard: exit status {done.returncode}")
 

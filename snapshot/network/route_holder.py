@@ -51,7 +51,9 @@ class Holder:
                 opened.callback(os.close, fds[-1])
             command = [program("cw-routes"), self.table, str(self._folder), *map(str, fds)]
             command = with_library("libnftables.so.1", command)
-            done = subprocess.run(command, pass_fds=fds, env={}, capture_output=True, text=True, check=False)
+            done = subprocess.run(
+                command, pass_fds=fds, env={}, capture_output=True, text=True, errors="replace", check=False
+            )
         if done.returncode:
             raise OSError(done.stderr.strip() or f"cw-routes: exit status {done.returncode}")
 

@@ -38,6 +38,7 @@ def addresses() -> dict[str, list[str]]:
         [tool("ip"), "-json", "address", "show", "scope", "global"],
         capture_output=True,
         text=True,
+        errors="replace",
         check=True,
     )
     return {

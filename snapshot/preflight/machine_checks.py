@@ -190,6 +190,7 @@ def _criu_features(criu: Criu) -> Iterable[Finding]:
             criu.command("check", "--feature", feature),
             capture_output=True,
             text=True,
+            errors="replace",
             timeout=_TIMEOUT_SECONDS,
             check=False,
         )
@@ -212,7 +213,12 @@ def check_nftables() -> Finding:
             fix="install the package nftables",
         )
     done = subprocess.run(
-        [nft, "list", "tables"], capture_output=True, text=True, timeout=_TIMEOUT_SECONDS, check=False
+        [nft, "list", "tables"],
+        capture_output=True,
+        text=True,
+        errors="replace",
+        timeout=_TIMEOUT_SECONDS,
+        check=False,
     )
     if done.returncode:
         return _fail(

@@ -25,7 +25,9 @@ def image(socket: Path, namespace: str, container: str) -> tuple[str, str]:
     :raises OSError: containerd doesn't answer, or doesn't know the container.
     """
     command = [sys.executable, "-I", __file__, str(socket), namespace, container]
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
+    )
     if done.returncode:
         raise OSError(errno.EIO, done.stderr.strip().rpartition("\n")[2], str(socket))
     name, digest = json.loads(done.stdout)

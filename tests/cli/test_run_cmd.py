@@ -16,6 +16,8 @@ def test_labels() -> None:
     for bad in ("team", "=x", "a b=c", "team=", "team=x y"):
         with pytest.raises(CwError):
             parse_labels((bad,))
+    with pytest.raises(CwError, match="labels of a job"):
+        parse_labels(f"k{number}=v" for number in range(257))
 
 
 @pytest.mark.parametrize("job", ["", "a/b", "../up", "x" * 65, "-x", "ü"])

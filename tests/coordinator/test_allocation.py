@@ -99,3 +99,33 @@ def test_queueing_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_outside_of_slurm_there_is_no_step() -> None:
     assert allocation.step_daemon() is None
+
+
+@pytest.mark.parametrize("odd", ["\udce9t\udce9", "9" * 400, "1\n", "1\x1b[2J"])
+def test_odd_variables_are_ignored(odd: str) -> None:
+    names = ["SLURM_JOB_PARTITION", "SLURM_JOB_ID", "SLURM_JOB_END_TIME"]
+    environment = dict.fromkeys(names, odd)
+    assert (labels_here({}, environment), allocation_end(environment)) == ({}, None)
+    assert allocation.odd_variables(environment) == names
+    assert allocation.odd_variables(HERE) == []
+    assert (
+        labels_here({}, HERE | {"SLURM_ARRAY_JOB_ID": "12", "SLURM_ARRAY_TASK_ID": odd}).get("slurm.job")
+        is None
+    )
+    assert Ends(pytest.fail).of({"slurm.job": odd}, 7.0) == 7.0
+
+
+def test_a_job_that_names_anothers_number_does_not_set_its_end() -> None:
+    ends = Ends(Controller(None).ask, lambda: 0.0)
+    assert [ends.of({"slurm.job": "12"}, told) for told in (1.0, 9000.0)] == [1.0, 9000.0]
+
+
+def test_many_jobs_do_not_multiply_the_wait_for_slurm() -> None:
+    slurm = Controller(None)
+
+    def time_out(_: str) -> None:
+        slurm.now += 10
+
+    ends = Ends(time_out, lambda: slurm.now)
+    assert {ends.of({"slurm.job": str(number)}, 7.0) for number in range(100)} == {7.0}
+    assert slurm.now == 10
