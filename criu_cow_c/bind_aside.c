@@ -10,9 +10,11 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <linux/capability.h>
 #include <stddef.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/fsuid.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
@@ -25,7 +27,7 @@
 
 enum { NAME_BYTES = sizeof(struct sockaddr_un) };
 
-/* The controller's folder for a path, or -1. One that somebody else could write does not count. */
+/* The controller's folder for a path, or -1. It must be private, and belong to whom we act as (as_user.c). */
 static int open_aside(int at, const char *path)
 {
 	char name[NAME_BYTES + 16];
@@ -35,7 +37,7 @@ static int open_aside(int at, const char *path)
 	if (!path[0] || snprintf(name, sizeof(name), "%s.cw-arriving", path) >= (int)sizeof(name))
 		return -1;
 	int aside = openat(at, name, FOLDER);
-	if (aside >= 0 && (fstat(aside, &seen) || seen.st_uid || seen.st_mode & 077)) {
+	if (aside >= 0 && (fstat(aside, &seen) || seen.st_uid != (uid_t)setfsuid((uid_t)-1) || seen.st_mode & 077)) {
 		close(aside);
 		aside = -1;
 	}
@@ -64,6 +66,22 @@ static int closing(int fd, long result)
 	return (int)result;
 }
 
+/* Open criu's working directory, or return to `here`. It may be closed to the job's owner. */
+static int working_directory(int here)
+{
+	struct __user_cap_header_struct head = { .version = _LINUX_CAPABILITY_VERSION_3 };
+	struct __user_cap_data_struct now[2];
+
+	if (syscall(SYS_capget, &head, now))
+		return -1;
+	struct __user_cap_data_struct more[2] = { now[0], now[1] };
+	more[0].effective |= more[0].permitted & (1u << CAP_DAC_OVERRIDE | 1u << CAP_DAC_READ_SEARCH);
+	int result = syscall(SYS_capset, &head, more) ? -1 : here < 0 ? open(".", FOLDER) : fchdir(here);
+	if (syscall(SYS_capset, &head, now))
+		_exit(1);
+	return result;
+}
+
 static int bind_in_root(int sock, const struct sockaddr_un *address, socklen_t size, char *path)
 {
 	for (char *slash = path; (slash = strchr(slash + 1, '/'));) {
@@ -81,11 +99,11 @@ EXPORTED int bind(int sock, __CONST_SOCKADDR_ARG to, socklen_t size)
 
 	if (aside < 0)
 		return (int)syscall(SYS_bind, sock, to.__sockaddr__, size);
-	int root = open("/", FOLDER), here = open(".", FOLDER);
+	int root = open("/", FOLDER), here = working_directory(-1);
 	if (root >= 0 && here >= 0 && !fchdir(aside)) {
 		if (!chroot("."))
 			result = bind_in_root(sock, to.__sockaddr_un__, size, path);
-		if (fchdir(root) || chroot(".") || fchdir(here))
+		if (fchdir(root) || chroot(".") || working_directory(here))
 			result = -1;
 	}
 	return closing(aside, closing(root, closing(here, result)));
@@ -100,10 +118,10 @@ EXPORTED int connect(int sock, __CONST_SOCKADDR_ARG to, socklen_t size)
 
 	if (aside < 0)
 		return (int)syscall(SYS_connect, sock, to.__sockaddr__, size);
-	int here = open(".", FOLDER);
+	int here = working_directory(-1);
 	if (here >= 0 && !fchdir(aside)) {
 		result = syscall(SYS_connect, sock, &inside, sizeof(inside));
-		if (fchdir(here))
+		if (working_directory(here))
 			result = -1;
 	}
 	return closing(aside, closing(here, result));

@@ -5,7 +5,6 @@
  * cr_restore_tasks). There it joins the mounts that cw-init has prepared. From then on it executes nothing.
  */
 #define _GNU_SOURCE
-#include "as_user.h"
 #include "fresh_proc.h"
 #include "interpose.h"
 #include "plugin.h"
@@ -15,7 +14,6 @@
 #include <sched.h>
 #include <stdarg.h>
 #include <stdint.h>
-#include <stdlib.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -25,11 +23,10 @@ static int enter(int stage)
 {
 	/* criu writes its statistics to its working directory. */
 	int work = open(".", O_PATH | O_CLOEXEC), mounts = open("/proc/1/ns/mnt", O_RDONLY | O_CLOEXEC);
-	const char *user = getenv("CW_AS_USER");
 
 	(void)stage;
 	inside = 1;
-	int failed = work < 0 || mounts < 0 || setns(mounts, CLONE_NEWNS) || fchdir(work) || (user && cw_as_user(user));
+	int failed = work < 0 || mounts < 0 || setns(mounts, CLONE_NEWNS) || fchdir(work);
 	close(work);
 	close(mounts);
 	return -failed;

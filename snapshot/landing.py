@@ -24,7 +24,7 @@ from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups, lsm, procfs, rights, symlink_ban
-from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.roots import Root
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
 from cw_snapshot.snapshot.launch import Launched
 from cw_snapshot.snapshot.network.spaces import network_at
@@ -222,9 +222,6 @@ class ContainerLanding(Landing):
             yield given
 
     def start_restorer(self, criu: Criu, folder: Path, **options: Any) -> tuple[Launched, CriuSession, int]:
-        if isinstance(self.root, ContainerRoot) and self.root.user:  # criu_cow_c/as_user.c
-            uid, gid, groups = self.root.user
-            options["environment"] |= {"CW_AS_USER": " ".join(map(str, (uid, gid, *groups)))}
         with self._step("inspecting it"):
             options |= {"owner": self._rights.uid, "inherited": inherited.of_process(self._into.pid)}
         with self._descriptors() as given:

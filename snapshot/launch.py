@@ -22,7 +22,13 @@ from cw_snapshot.snapshot.criu.options import NO_BREAKPOINTS
 from cw_snapshot.snapshot.criu.session import CriuSession, RestoringCriuDiedError
 from cw_snapshot.snapshot.kernel import procfs, tree, trusted_paths
 from cw_snapshot.snapshot.kernel.architecture import ARM
-from cw_snapshot.snapshot.native import adoption_library, inside_library, orphans_library, program
+from cw_snapshot.snapshot.native import (
+    adoption_library,
+    as_user_library,
+    inside_library,
+    orphans_library,
+    program,
+)
 from cw_snapshot.snapshot.tuning.inherited import Inherited
 
 OFFERED_STDIO = 100
@@ -235,9 +241,8 @@ def start_restorer(
                 options.append(f"--{option}={','.join(map(str, given))}")
                 fds += given
         told["CW_IMAGES"] = str(images_fd)
-        command = criu.command(
-            "swrk", str(passed(theirs.fileno())), preload=f"{orphans_library()}:{preload or ''}"
-        )
+        preload = f"{as_user_library()}:{orphans_library()}:{preload or ''}"
+        command = criu.command("swrk", str(passed(theirs.fileno())), preload=preload)
         session = CriuSession(
             ours, what="restore the job", log=folder / "restore.log", death=RestoringCriuDiedError
         )

@@ -48,6 +48,11 @@ def orphans_library() -> Path:
     return native_dir() / "cw_orphans.so"
 
 
+def as_user_library() -> Path:
+    """The library that makes a restoring criu bind sockets and recreate deleted files as the job's owner."""
+    return native_dir() / "cw_as_user.so"
+
+
 def outside_library() -> Path:
     """The library that is preloaded into a criu which dumps a container's tree."""
     return native_dir() / "cw_outside.so"

@@ -10,7 +10,7 @@ from typing import Any
 from cw_snapshot.snapshot import mended_images
 from cw_snapshot.snapshot.descriptors import locks as held_locks
 from cw_snapshot.snapshot.files import ghosts, place_evidence, place_restore, projected, watches
-from cw_snapshot.snapshot.files.access import wanted
+from cw_snapshot.snapshot.files.access import remade, wanted
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.changes_format import KEY
 from cw_snapshot.snapshot.files.changes_restore import RestoredChanges
@@ -47,6 +47,7 @@ class RestoredFiles:
         self._redirect_to: Path | None = None
         self._collectors: dict[int, bytes] = {}
         self._ghosts: list[Path] = []
+        self._remade: remade.Remade | None = None
         self._stand_ins: list[Path] = []
         self._changes: RestoredChanges | None = None
         self.records = [FileRecord.from_json(record) for record in metadata["files"]]
@@ -96,7 +97,8 @@ class RestoredFiles:
         places = place_restore.decide_all(self.places, self._root, access.who.uid if access.who else 0)
         self.place_decisions = access.amend(places, only_changes=True)
         opens = {} if only_changes else self._metadata.get(wanted.KEY, {})
-        return [*self.decisions, *self.place_decisions, *access.refusals(opens)]
+        refused = [*access.refusals(opens), *remade.refusals(self.places, access)]
+        return [*self.decisions, *self.place_decisions, *refused]
 
     @property
     def made(self) -> list[FileRecord]:
@@ -138,8 +140,10 @@ class RestoredFiles:
             self.records = [self._changes.as_written(record) for record in self.records]
         projected.rename(images, self._moved)
         ghosts.set_apart(images, tree)
+        self._remade = remade.Remade(images, access, own)
+        self._remade.fit()
         self._ghosts = ghosts.names(images, root)
-        ghosts.remove(self._ghosts, root)  # left by a killed restore
+        ghosts.remove(self._ghosts, root, access.who)  # left by a killed restore
         edit_images(images, edits | change(theirs=False) | access.call(lambda: change(theirs=True)))
         self._old.supply(self.decisions, pour, images)
         notes += mended_images.before_restore(images, root)
@@ -151,15 +155,19 @@ class RestoredFiles:
 
     def opened(self, images: Path) -> OpenedFiles:
         """Check the names just before criu opens them."""
+        assert self._remade is not None
+        self._remade.instruct()
         return OpenedFiles(images, self.records, self._access)
 
     def reconnect(self, images: Path, pids: Mapping[int, int]) -> list[str]:
         """When criu has made the tasks; see :func:`.unix.collectors.reconnect`."""
+        assert self._remade is not None
+        self._remade.confirm()
         return collectors.reconnect(images, self._collectors, pids, self._root)
 
     def abort(self) -> None:
         """Clean up after a failure, when criu is gone."""
-        ghosts.remove([*self._ghosts, *self._stand_ins], self._root)
+        ghosts.remove(self._ghosts, self._root, self._access.who)
         self._old.remove()
         if self._changes:
             self._changes.undo()
@@ -169,6 +177,8 @@ class RestoredFiles:
 
         :param went: the job runs.
         """
-        ghosts.remove(self._stand_ins, self._root)
+        ghosts.remove(self._stand_ins, self._root, self._access.who if self._access.sandbox else None)
+        if self._remade:
+            self._remade.remove()
         if self._changes:
             self._changes.end(went=went)

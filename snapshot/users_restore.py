@@ -1,7 +1,7 @@
 """A restore that an ordinary user has asked for, and can therefore time and repeat at will.
 
-criu runs as root, and opens, creates, deletes and chowns by name. Here it follows no symbolic link, recreates
-deleted files only in folders of root's, and gives away no socket. What can't be made safe so is refused.
+criu runs as root, and opens the job's files by name. Here it follows no symbolic link. What needs a privilege
+is refused.
 """
 
 from __future__ import annotations
@@ -20,19 +20,18 @@ from typing import Any
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import skeleton
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, absolute
+from cw_snapshot.snapshot.files import ghosts, place_restore
+from cw_snapshot.snapshot.files.records import absolute
 from cw_snapshot.snapshot.files.restore import PourFile
 from cw_snapshot.snapshot.gpu_restore import restorer
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
-from cw_snapshot.snapshot.kernel.trusted_paths import hold, look
+from cw_snapshot.snapshot.kernel.trusted_paths import look
 from cw_snapshot.snapshot.kernel_files.restore import RestoredKernelFiles
 from cw_snapshot.snapshot.restore import NodeRestore
-from cw_snapshot.snapshot.unix.imaged import EXTERNAL
 
 _KINDS = {"reg", "isk", "usk", "nlsk", "efd", "epfd", "sgfd", "tfd", "ify", "fifo", "pipe", "tty", "memfd"}
 """Of criu/images/fdinfo.proto: the descriptors that need no privilege."""
-_LINKED, _GHOST = 0, 1
-"""criu/images/remap-file-path.proto."""
+_REMADE = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO)
 _MOUNT_SETATTR, _NOSYMFOLLOW, _AT_RECURSIVE, _AT_FDCWD, _CLONE_FS = 442, 0x200000, 0x8000, -100, 0x200
 
 
@@ -72,7 +71,7 @@ class _UsersRestore(NodeRestore):
 
     def prepare(self, pour: PourFile, tag: str) -> None:
         self._close_sinks()
-        found = {*_of_tasks(self.images, self.uid, self.groups), *_of_files(self.images, self.uid)}
+        found = {*_of_tasks(self.images, self.uid, self.groups), *_of_files(self.images)}
         with suppress(FileNotFoundError):
             if (log := look(self._output)).st_uid != self.uid and (log.st_uid or log.st_size):
                 found.add(f"{self._output} is the log of another job now")
@@ -81,7 +80,7 @@ class _UsersRestore(NodeRestore):
         super().prepare(pour, tag)
 
     def skeleton(self) -> None:
-        sockets = _disarm(self.images, self._status.parent.resolve())
+        place_restore.resolve_socket_names(self.images, self._landing.root)
         if (session := self._session) is None:
             session = self._launch(skeleton.pid_floor)
             session.warm_up(self._limits.skeleton)
@@ -89,12 +88,6 @@ class _UsersRestore(NodeRestore):
         assert self.launched is not None
         with _without_links(self.launched.init):
             super().skeleton()
-        for path, (gid, mode) in sockets.items():
-            with suppress(FileNotFoundError), hold(path) as made:
-                seen, direct = made.stat, made.path.readlink() == path
-                if direct and stat.S_ISSOCK(seen.st_mode) and (seen.st_uid, seen.st_nlink) == (0, 1):
-                    os.chown(made.path, self.uid, gid)
-                    made.path.chmod(mode & 0o777)
 
 
 def _of_tasks(folder: Path, uid: int, held: Collection[int]) -> Iterator[str]:
@@ -113,75 +106,13 @@ def _of_tasks(folder: Path, uid: int, held: Collection[int]) -> Iterator[str]:
                     yield f"a process is in group {gid}, and {user.pw_name} is not (after `sg`, use it again)"
 
 
-def _remaps(folder: Path) -> dict[int, Any]:
-    path = folder / "remap-fpath.img"
-    found = images.load(path, "remap_file_path", "remap_file_path_entry") if path.exists() else []
-    return {remap.orig_id: remap for remap in found if remap.remap_type in (_LINKED, _GHOST)}
-
-
-def _of_files(folder: Path, uid: int) -> Iterator[str]:
-    remaps = _remaps(folder)
+def _of_files(folder: Path) -> Iterator[str]:
+    deleted = ghosts.numbers(folder)
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         for kind in {field.name for field, _ in entry.ListFields()} - _KINDS - {"type", "id"}:
             yield f"the job holds a special descriptor (criu's {kind})"
-        path = absolute(entry.reg.name)
-        if (remap := remaps.get(entry.id)) and (
-            remap.remap_type != _GHOST or not stat.S_ISREG(entry.reg.mode)
-        ):
-            yield f"{path} is deleted, and no plain file"
-        if (name := _path_of(entry.usk)) and (why := socket_risk(name, uid)):
-            yield f"the unix socket {name} {why}"
-
-
-def _path_of(usk: Any) -> Path | None:
-    """The path that criu binds. We connect to those outside ourselves, as the user."""
-    name = bytes(usk.name).partition(b"\0")[0]
-    return Path(os.fsdecode(usk.name_dir), os.fsdecode(name)) if name and not usk.uflags & EXTERNAL else None
-
-
-def socket_risk(path: Path, uid: int) -> str:
-    """Why root must not unlink and bind this name for a user; else empty."""
-    if not path.is_absolute() or ".." in path.parts or str(path).replace("//", "/").startswith(KERNEL_S_OWN):
-        return "has no plain path"
-    folder, now = _seen(path.parent), _seen(path)
-    own_folder = folder is None or (stat.S_ISDIR(folder.st_mode) and folder.st_uid == uid)
-    if not all(map(_is_firm, path.parent.parents)) or not (own_folder or _is_firm(path.parent)):
-        return "is below a link, or a folder that users can replace; /tmp/FOLDER and a home folder are safe"
-    if folder and not own_folder and not folder.st_mode & stat.S_IWOTH:
-        return "is in a folder of root's"
-    return f"has a name that belongs to uid {now.st_uid} now" if now and now.st_uid != uid else ""
-
-
-def _seen(path: Path) -> os.stat_result | None:
-    try:
-        return path.lstat()
-    except OSError:
-        return None
-
-
-def _is_firm(path: Path) -> bool:
-    """Whether it is a folder of root's in which no user can rename what is another's."""
-    seen = _seen(path)
-    if seen is None or seen.st_uid or not stat.S_ISDIR(seen.st_mode):
-        return False
-    return bool(seen.st_mode & stat.S_ISVTX or not seen.st_mode & (stat.S_IWGRP | stat.S_IWOTH))
-
-
-def _disarm(folder: Path, on_disk: Path) -> dict[Path, tuple[int, int]]:
-    """Keep criu from calling chown and chmod where a user can swap names (criu/files-reg.c,
-    ghost_apply_metadata; criu/sk-unix.c, restore_file_perms). Returns the group and mode of each socket."""
-    deleted, sockets = _remaps(folder), {}
-    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    for entry in entries:
-        if entry.id in deleted:
-            in_memory = absolute(entry.reg.name).startswith("/dev/shm/")
-            entry.reg.name = str((folder.resolve() if in_memory else on_disk) / f"deleted.{entry.id}")
-        elif (path := _path_of(entry.usk)) and entry.usk.HasField("file_perms"):
-            if not entry.usk.deleted:
-                sockets[path] = entry.usk.file_perms.gid, entry.usk.file_perms.mode
-            entry.usk.ClearField("file_perms")
-    images.store(folder / "files.img", entries)
-    return sockets
+        if entry.id in deleted and stat.S_IFMT(ghosts.head(folder, deleted[entry.id]).mode) not in _REMADE:
+            yield f"{absolute(entry.reg.name)} is deleted, and no file, folder or FIFO"
 
 
 @contextmanager

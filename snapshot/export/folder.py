@@ -12,6 +12,7 @@ from cw_snapshot.snapshot import mended_images, platform_facts, privileges
 from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.export.pages import PagesImage, add_memory
 from cw_snapshot.snapshot.export.script import CARRIED, LOCK, PlainTree, carried_name, page, script
+from cw_snapshot.snapshot.files.access import remade
 from cw_snapshot.snapshot.files.records import FileRecord, leading
 from cw_snapshot.snapshot.files.restore import ImageEdit, edit_images
 from cw_snapshot.snapshot.files.sink import FileSink
@@ -134,6 +135,7 @@ class PlainRestore:
             owner,
             asked,
             collectors.paths(folder),
+            remade.folders(folder, owner) if owner else (),
         )
         _write(folder / "RESTORE.md", page(tree), 0o600)
         _write(folder / "restore.sh", script(tree), 0o700)

@@ -214,6 +214,8 @@ class PlainTree:
     """What the images ask for beyond the owner's rights."""
     collectors: Sequence[str] = ()
     """Paths of the datagram sockets outside the job that it is connected to."""
+    remade: Sequence[str] = ()
+    """The folders of the sockets and deleted files of an owner other than root."""
 
 
 def script(tree: PlainTree) -> bytes:
@@ -265,6 +267,7 @@ def _file_lines(tree: PlainTree) -> list[str]:
     checks += [shlex.join(["collector", path]) for path in tree.collectors]
     checks += _owner_lines(files, places)
     checks += access.lines(tree.metadata, tree.files, places, tree.owner)
+    checks += [shlex.join(["may_make", str(tree.owner), f"{folder}/.cw-new"]) for folder in tree.remade]
     checks += [
         f"[ -e {shlex.quote(file.path)} ] || "
         + shlex.join(["fail", f"the job holds {file.path}, which is not here"])

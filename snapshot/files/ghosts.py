@@ -13,12 +13,13 @@ import stat
 import struct
 from collections.abc import Iterable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
+from typing import Any, BinaryIO
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, absolute
-from cw_snapshot.snapshot.kernel.roots import Root, as_its_user
+from cw_snapshot.snapshot.kernel.credentials import Credentials, call_as
+from cw_snapshot.snapshot.kernel.roots import Root
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, hold, look
 
 _GHOST = 1
@@ -27,6 +28,7 @@ _GHOST = 1
 
 _MAGIC = struct.pack("<II", 0x54564319, 0x52583605)
 """criu/include/magic.h: IMG_COMMON_MAGIC, GHOST_FILE_MAGIC."""
+_SIZE = struct.Struct("<I")
 
 
 def write_image(folder: Path, number: int, file: Path) -> None:
@@ -42,28 +44,52 @@ def write_image(folder: Path, number: int, file: Path) -> None:
         )
         for time, nanoseconds in ((entry.atim, seen.st_atime_ns), (entry.mtim, seen.st_mtime_ns)):
             time.tv_sec, time.tv_usec = nanoseconds // 10**9, nanoseconds % 10**9 // 1000
-        head = entry.SerializeToString()
-        with (folder / f"ghost-file-{number:x}.img").open("xb") as image:
-            image.write(_MAGIC + struct.pack("<I", len(head)) + head)
-            shutil.copyfileobj(source, image)
+        _write(_image(folder, number), entry, source)
+
+
+def _image(folder: Path, number: int) -> Path:
+    return folder / f"ghost-file-{number:x}.img"
+
+
+def _write(path: Path, entry: Any, content: BinaryIO) -> None:
+    first = entry.SerializeToString()
+    with path.open("xb") as image:
+        image.write(_MAGIC + _SIZE.pack(len(first)) + first)
+        shutil.copyfileobj(content, image)
+
+
+def head(folder: Path, number: int) -> Any:
+    """The entry that has a ghost's owner and mode."""
+    return images.head(_image(folder, number), "ghost_file", "ghost_file_entry")
+
+
+def replace_head(folder: Path, number: int, entry: Any) -> None:
+    """Change what :func:`head` returns."""
+    with (path := _image(folder, number)).open("rb") as old:
+        old.seek(len(_MAGIC))
+        old.seek(_SIZE.unpack(old.read(_SIZE.size))[0], os.SEEK_CUR)
+        path.unlink()
+        _write(path, entry, old)
+
+
+def numbers(folder: Path) -> dict[int, int]:
+    """The ghosts of the images in `folder`, by the ids of their files."""
+    path = folder / "remap-fpath.img"
+    remaps = images.load(path, "remap_file_path", "remap_file_path_entry") if path.exists() else []
+    return {e.orig_id: e.remap_id for e in remaps if e.remap_type == _GHOST}
 
 
 def names(folder: Path, root: Root = ROOT) -> list[Path]:
     """The names that the ghosts of the images in `folder` have while criu restores them."""
-    path = folder / "remap-fpath.img"
-    if not path.exists():
+    if not (remaps := numbers(folder)):
         return []
-    remaps = {
-        e.orig_id: e.remap_id
-        for e in images.load(path, "remap_file_path", "remap_file_path_entry")
-        if e.remap_type == _GHOST
-    }
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    return [
-        _reachable(Path(f"{absolute(e.reg.name)}.cr.{remaps[e.id]:x}.ghost"), root)
+    paths = (
+        Path(f"{absolute(e.reg.name)}.cr.{remaps[e.id]:x}.ghost")
         for e in entries
         if e.id in remaps and e.HasField("reg")
-    ]
+    )
+    return [nearest_folder(path, root) / path.name for path in paths]
 
 
 def set_apart(folder: Path, tree: int) -> None:
@@ -82,11 +108,12 @@ def set_apart(folder: Path, tree: int) -> None:
     images.store(folder / "files.img", entries)
 
 
-def _reachable(path: Path, root: Root) -> Path:
+def nearest_folder(path: Path, root: Root) -> Path:
+    """The last folder above `path` that exists."""
     parent = path.parent
     while not _is_folder(parent, root) and parent != parent.parent:
         parent = parent.parent
-    return parent / path.name
+    return parent
 
 
 def _is_folder(path: Path, root: Root) -> bool:
@@ -96,8 +123,12 @@ def _is_folder(path: Path, root: Root) -> bool:
         return False
 
 
-def remove(ghosts: Iterable[Path], root: Root = ROOT) -> None:
+def remove(ghosts: Iterable[Path], root: Root = ROOT, who: Credentials | None = None) -> None:
     """Remove the ghosts that a restore left behind. No restore of these images may be running."""
-    for ghost in ghosts:
-        with suppress(OSError), hold(ghost.parent, root) as folder:  # usually absent
-            as_its_user(root, partial(os.unlink, ghost.name, dir_fd=folder.fd))
+
+    def each() -> None:
+        for ghost in ghosts:
+            with suppress(OSError), hold(ghost.parent, root) as folder:  # usually absent
+                os.unlink(ghost.name, dir_fd=folder.fd)
+
+    call_as(who, each)

@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.files.place_evidence import Need, Place
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.rules import Act, Decision
 from cw_snapshot.snapshot.kernel.credentials import set_owner_and_mode
-from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root, viewer
+from cw_snapshot.snapshot.kernel.roots import Root, viewer
 from cw_snapshot.snapshot.kernel.trusted_paths import ROOT, hold, look, resolve
 from cw_snapshot.snapshot.network.socket_peers import unix_listeners
 
@@ -110,8 +110,8 @@ def forget_modes(folder: Path) -> None:
     images.store(path, entries)
 
 
-def resolve_socket_names(folder: Path, root: ContainerRoot) -> None:
-    """Take links such as /var/run out of the names of unix sockets: criu follows none in a container.
+def resolve_socket_names(folder: Path, root: Root) -> None:
+    """Take links such as /var/run out of the names of unix sockets, for a criu that follows none.
 
     :param folder: criu's images.
     """

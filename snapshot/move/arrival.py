@@ -88,19 +88,20 @@ class _Rebuild(NodeRestore):
         if self.sockets or self.made:
             assert self.launched is not None
             init = procfs.read_stat(self.launched.init)
-            record(Parked(procfs.boot_id(), init.pid, init.starttime, (), "", self.sockets, self.made))
+            left = self.sockets, self.made, self._access.who
+            record(Parked(procfs.boot_id(), init.pid, init.starttime, (), "", *left))
         for path in self.sockets:
-            footprint.divert_socket(path)
+            footprint.divert_socket(path, self._access.who)
 
     def park(self) -> Parked:
         tree = self.detach()
         stopped = frozenset(m.pid for m in tree.living if m.ns_pid in self._metadata["stopped_before"])
         parked = Parked.of(replace(tree, stopped_before=stopped), self._limits.go, table=self._table)
-        return replace(parked, sockets=self.sockets, made=self.made)
+        return replace(parked, sockets=self.sockets, made=self.made, owner=self._access.who)
 
     def abort(self) -> None:
         super().abort()
-        footprint.drop_sockets(self.sockets)
+        footprint.drop_sockets(self.sockets, self._access.who)
         footprint.undo(self.made)
 
 

@@ -10,10 +10,12 @@ import os
 import stat
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.kernel.credentials import Credentials, call_as
 from cw_snapshot.snapshot.kernel.trusted_paths import hold
 from cw_snapshot.snapshot.native import native_dir
 
@@ -38,31 +40,48 @@ class DivertingCriu(Criu):
         return super().command(*args, preload=Path(f"{preload}:{ours}") if preload else ours)
 
 
-def divert_socket(path: str) -> None:
-    """Make criu bind the socket of this path aside."""
-    drop_sockets([path])  # left by a move that was killed
-    with hold(Path(path).parent) as folder:
-        os.mkdir(Path(path).name + _ASIDE, 0o700, dir_fd=folder.fd)
+def divert_socket(path: str, owner: Credentials | None) -> None:
+    """Make criu bind the socket of this path aside.
+
+    :param owner: who criu acts as; None for root.
+    """
+
+    def make() -> None:
+        with hold(Path(path).parent) as folder:
+            os.mkdir(Path(path).name + _ASIDE, 0o700, dir_fd=folder.fd)
+
+    drop_sockets([path], owner)  # left by a move that was killed
+    call_as(owner, make)
 
 
-def publish_sockets(paths: Iterable[str]) -> None:
+def publish_sockets(paths: Iterable[str], owner: Credentials | None) -> None:
     for path in paths:
-        with suppress(FileNotFoundError), hold(Path(path).parent) as folder, hold(path + _ASIDE) as aside:
-            os.rename(_SOCKET, Path(path).name, src_dir_fd=aside.fd, dst_dir_fd=folder.fd)
+        call_as(owner, partial(_publish, path))
 
 
-def drop_sockets(paths: Iterable[str]) -> None:
+def _publish(path: str) -> None:
+    """If the folder has been closed to the owner since criu bound the socket, the job goes on without it."""
+    lost = suppress(FileNotFoundError, PermissionError)
+    with lost, hold(Path(path).parent) as folder, hold(path + _ASIDE) as aside:
+        os.rename(_SOCKET, Path(path).name, src_dir_fd=aside.fd, dst_dir_fd=folder.fd)
+
+
+def drop_sockets(paths: Iterable[str], owner: Credentials | None) -> None:
     """Remove the folders of diverted sockets. They hold no regular file, so none is ever deleted."""
     for path in paths:
-        with suppress(OSError), hold(Path(path).parent) as folder:
-            aside = Path(path).name + _ASIDE
-            for _, folders, others, fd in os.fwalk(aside, topdown=False, dir_fd=folder.fd):
-                for name in {_SOCKET, Path(path).name}.intersection(others):
-                    if stat.S_ISSOCK(os.lstat(name, dir_fd=fd).st_mode):
-                        os.unlink(name, dir_fd=fd)
-                for name in folders:
-                    os.rmdir(name, dir_fd=fd)
-            os.rmdir(aside, dir_fd=folder.fd)
+        call_as(owner, partial(_drop, path))
+
+
+def _drop(path: str) -> None:
+    with suppress(OSError), hold(Path(path).parent) as folder:
+        aside = Path(path).name + _ASIDE
+        for _, folders, others, fd in os.fwalk(aside, topdown=False, dir_fd=folder.fd):
+            for name in {_SOCKET, Path(path).name}.intersection(others):
+                if stat.S_ISSOCK(os.lstat(name, dir_fd=fd).st_mode):
+                    os.unlink(name, dir_fd=fd)
+            for name in folders:
+                os.rmdir(name, dir_fd=fd)
+        os.rmdir(aside, dir_fd=folder.fd)
 
 
 def keep(made: Iterable[Made]) -> None:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.guard import Guard
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.credentials import Credentials
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.move import footprint
@@ -88,6 +89,8 @@ class Parked:
     sockets: tuple[str, ...] = ()
     """Paths that its unix sockets take over when it is unlocked."""
     made: tuple[Made, ...] = ()
+    owner: Credentials | None = None
+    """Who binds the sockets; None for root."""
 
     @classmethod
     def of(cls, tree: Tree, limit: timedelta, *, table: str = "") -> Parked:
@@ -118,6 +121,7 @@ class Parked:
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Parked:
         processes, made = tuple(Process(*p) for p in data["processes"]), tuple(Made(*m) for m in data["made"])
+        owner = data.get("owner")
         return cls(
             data["boot"],
             data["init"],
@@ -126,6 +130,7 @@ class Parked:
             data["table"],
             tuple(data["sockets"]),
             made,
+            Credentials(**{**owner, "groups": tuple(owner["groups"])}) if owner else None,
         )
 
     def _same_boot(self) -> bool:
@@ -149,7 +154,7 @@ class Parked:
 
     def unlock(self) -> None:
         """Connect its sockets to the world."""
-        footprint.publish_sockets(self.sockets)
+        footprint.publish_sockets(self.sockets, self.owner)
         if self.table:
             lock.release(self.table)
 
@@ -161,7 +166,7 @@ class Parked:
 
     def keep(self) -> None:
         """Drop what was set aside for a way back."""
-        footprint.drop_sockets(self.sockets)
+        footprint.drop_sockets(self.sockets, self.owner)
         footprint.keep(self.made)
 
     def discard(self, limit: timedelta = _EXIT) -> None:
@@ -184,7 +189,7 @@ class Parked:
                     time.sleep(10 * _POLL)
             if self.table:
                 lock.release(self.table)
-        footprint.drop_sockets(self.sockets)
+        footprint.drop_sockets(self.sockets, self.owner)
         footprint.undo(self.made)
 
     def clear_away(self) -> bool:
@@ -192,7 +197,7 @@ class Parked:
         criu could still bind a socket, and without the diversion would take the source's path."""
         if self._same_boot() and Process(self.init, self.init_starttime).state() not in "ZX":
             return False
-        footprint.drop_sockets(self.sockets)
+        footprint.drop_sockets(self.sockets, self.owner)
         if self._same_boot():  # a new tmpfs gives the same inode numbers to other files
             footprint.undo(self.made)
         return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import tempfile
 from collections.abc import Iterator
@@ -51,3 +52,32 @@ cache[:1]"""
         engine.ok(*into(start(runtime, WAITS, *volumes)))
         assert ask(folder, "line.recv(1), log.send(b'line'), cache[:1]") == (b"", 4, b"\0")
         assert log.recv(9) == b"line"
+
+
+@pytest.mark.parametrize("kind", ["podman", "bubblewrap"])
+def test_sockets_and_deleted_files_are_made_as_its_user(
+    engine: Engine, folder: Path, kind: str, request: pytest.FixtureRequest
+) -> None:
+    runtime, volume = request.getfixturevalue(kind), f"{folder}:{folder}"
+    folder.chmod(0o777)
+    for name, uid in (("own", 1000), ("roots", 0)):
+        (folder / name).mkdir()
+        os.chown(folder / name, uid, uid)
+    (folder / "roots/data").write_text("data")
+    session = ["setsid", "-w"] if kind == "bubblewrap" else []
+    old = start(runtime, [*session, "python3", "/jobs/evaluator.py", str(folder)], volume, user=1000)
+    code = """door = socket.socket(socket.AF_UNIX); door.bind("own/door"); door.listen()
+data, gone = os.open("roots/data", 0), socket.socket(socket.AF_UNIX)
+gone.bind("own/gone"); os.unlink("own/gone")
+os.getuid()"""
+    assert ask(folder, code) == 1000
+    (folder / "roots/data").unlink()
+    engine.ok("take", "--pid", str(finding.job_root(finding.of_pid(old.pid))), "job")
+    old.remove()
+    new, before = start(runtime, WAITS, volume, user=1000), (folder / "roots").stat().st_mtime_ns
+    os.chown(folder / "own", 0, 0)
+    assert "uid 1000 may not create anything in" in engine.run(*into(new)).err
+    os.chown(folder / "own", 1000, 1000)
+    engine.ok(*into(new))
+    assert ask(folder, "os.pread(data, 4, 0), socket.socket(1).connect_ex('own/door')") == (b"data", 0)
+    assert (folder / "roots").stat().st_mtime_ns == before

@@ -24,7 +24,6 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.files.rules import FilePolicy
 from cw_snapshot.snapshot.kernel import cgroups, procfs
-from cw_snapshot.snapshot.users_restore import socket_risk
 from cw_snapshot.storage.repository import Repository
 from tests.engine import COUNTER, Engine, alive, eventually, warnings_in
 from tests.users import PYTHON, Users, trail
@@ -191,13 +190,6 @@ def test_criu_follows_no_link_that_appears_after_the_checks(
         restore(RestoreRequest(repository.find("latest:job"), FilePolicy.REFUSE), site, repository, Quiet())
     home.unlink()
     assert (lasting / "socket").read_text() == "root's"
-
-
-def test_where_root_binds_sockets_for_a_user(home: Path, lasting: Path) -> None:
-    (home / "of-root").touch()
-    assert not socket_risk(home / "new", NOBODY)
-    for path in (home / "of-root", home / "deeper/new", home / "../new", lasting / "new", Path("//proc/9/x")):
-        assert socket_risk(path, NOBODY), path
 
 
 @pytest.mark.parametrize("old_kernel", [False, True])
