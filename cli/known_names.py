@@ -8,17 +8,19 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from enum import Flag, auto
+from itertools import islice
 from pathlib import Path
 from threading import Thread
 
 from cw_snapshot.coordinator.input_files import read_cluster_file
+from cw_snapshot.coordinator.records.index.entries import Index
 from cw_snapshot.coordinator.records.operation_records import by_age, is_part, read_record
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.storage.given_path import given_path
 
 _PATIENCE = timedelta(seconds=2)
 _NEWEST = 200
-"""How many records of operations are read."""
+"""How many records of operations are read, and of jobs outside the index."""
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]*")
 """Others may write to a repository, and bash puts a candidate on root's command line unquoted."""
 
@@ -56,13 +58,21 @@ def _names(kind: Kind, settings: Settings) -> Iterator[str]:
         yield "latest"
         yield from (folder.name for folder in _operations(settings))
     if Kind.JOB in kind:
-        yield from (record.parent.name for record in settings.state_dir.glob("jobs/*/job.json"))
-        yield from (record.stem for record in settings.state_dir.glob("cluster-jobs/*.json"))
+        yield from _jobs(settings.state_dir, "jobs", "/job.json")
+        yield from _jobs(settings.state_dir, "cluster-jobs", ".json")
         yield from (job for job, _ in _stored(settings) or ())
     if Kind.SNAPSHOT in kind:
         yield from _snapshots(settings)
     if Kind.NODE in kind and settings.cluster:
         yield from read_cluster_file(settings.cluster)["nodes"]
+
+
+def _jobs(state_dir: Path, kind: str, suffix: str) -> Iterator[str]:
+    """All jobs while they are few; otherwise at least those that run or ended last."""
+    folder, names = state_dir / kind, Index(state_dir, kind).recent()
+    with suppress(FileNotFoundError), os.scandir(folder) as entries:
+        names.update(entry.name.removesuffix(suffix) for entry in islice(entries, _NEWEST))
+    return (name for name in names if (folder / f"{name}{suffix}").exists())
 
 
 def _operations(settings: Settings) -> list[Path]:

@@ -27,16 +27,21 @@ def _processes(view: JobView) -> str:
         return "-"
 
 
-def _state(context: Context, job: ClusterJob, unknown: set[str]) -> str:
+def _state(context: Context, job: ClusterJob, unknown: set[str], listed: set[str]) -> str:
     """`running` if all trees run, `partial` if some do, `unknown` if a node does not answer.
 
     :param unknown: collects the reasons, which many jobs share.
+    :param listed: the jobs that have not been seen to end.
     """
-    from cw_snapshot.coordinator.lead.cluster_jobs import follow
+    from cw_snapshot.coordinator.lead.cluster_jobs import follow, note_if_ended
     from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
     try:
-        answers = follow(context.store().cluster, job, context.cluster())[1].values()
+        jobs, cluster = context.store().cluster, context.cluster()
+        now, trees = follow(jobs, job, cluster)
+        if job.id in listed:
+            note_if_ended(jobs, now, trees, cluster)
+        answers = trees.values()
     except CwError as error:
         if job.stopped:
             return "ended"
@@ -80,12 +85,16 @@ def ps_command(context: Context, everything: bool) -> None:
     """
     store = context.store()
     on_nodes = store.cluster
-    found = readable(store.names(), store.find, note)
-    views = [v for v in found if everything or v.runs]
-
-    known = [job for job in readable(on_nodes.names(), on_nodes.find, note) if job]
-    unknown: set[str] = set()
-    states = {job.id: _state(context, job, unknown) for job in known}
+    if everything:
+        views = list(readable(store.names(), store.find, note))
+        known = [job for job in readable(on_nodes.names(), on_nodes.find, note) if job]
+    else:
+        views, known = store.all_running(note), on_nodes.active(note)
+    unknown, listed = set[str](), set(on_nodes.index.entries())
+    states = {job.id: _state(context, job, unknown, listed) for job in known}
+    if everything:  # it sees what an older release in another container, or another machine, has started
+        store.index.add_missing(view.record.id for view in views if view.runs)
+        on_nodes.index.add_missing(job for job, state in states.items() if state in ("running", "partial"))
     known = [on_nodes.find(job.id) or job for job in known]  # asking may have settled a move
     cluster_jobs = [job for job in known if everything or states[job.id] not in ("ended", "lost")]
 

@@ -18,7 +18,7 @@ from cw_snapshot.cli.command import (
 from cw_snapshot.cli.notice_options import notice_of, notice_options
 from cw_snapshot.cli.progress import Display
 from cw_snapshot.cli.take_report import print_plan, print_report, seconds_text
-from cw_snapshot.coordinator.records.jobs import JobNotRunningError, JobState, readable
+from cw_snapshot.coordinator.records.jobs import JobNotRunningError, JobState
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.findings import label, together
 
@@ -133,7 +133,7 @@ def take_command(
             by_pod(pod or "") if container is None else by_name(container), job, context.settings.state_dir
         )
     elif pid is not None:
-        for view in readable(store.names(), store.find, note):
+        for view in store.all_running(note):
             if view.state is JobState.RUNNING and view.record.init == pid:  # which `ps` shows
                 raise UsageError(what=f"process {pid} belongs to job {view.record.id}; take that by its name")
     elif not job:

@@ -19,6 +19,13 @@ if TYPE_CHECKING:
 
 T = TypeVar("T", bound="DataclassInstance")
 _LOOKS, _LOOK_SECONDS = 200, 0.01
+_TYPES: dict[str, Any] = {
+    "str": str,
+    "int": int,
+    "list": list,
+    "dict": dict,
+    "float | None": float | int | None,
+}
 
 
 class BusyError(CwError):
@@ -112,7 +119,7 @@ def read_json(path: Path) -> Any:
         return json.loads(path.read_text())
     except FileNotFoundError:
         return None
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, RecursionError) as error:
         raise StateDamagedError(path=path, why=str(error)) from error
 
 
@@ -128,6 +135,20 @@ def read_record(path: Path, form: type[T]) -> T | None:
         return form(**{part.name: document[part.name] for part in fields(form) if part.name in document})
     except TypeError as error:
         raise StateDamagedError(path=path, why=str(error)) from error
+
+
+def read_typed(path: Path, form: type[T]) -> T | None:
+    """As :func:`read_record`, for records that are listed together: a field of the wrong type must fail this
+    one, and not whoever uses the list."""
+    record = read_record(path, form)
+    for part in fields(form) if record else ():
+        value, kind = getattr(record, part.name), str(part.type)
+        fits = isinstance(value, _TYPES.get(kind.partition("[")[0], object))
+        if fits and kind in ("list[str]", "dict[str, str]"):
+            fits = all(isinstance(one, str) for one in (value.values() if isinstance(value, dict) else value))
+        if not fits:
+            raise StateDamagedError(path=path, why=f"its {part.name} is no {kind}")
+    return record
 
 
 def _holder(fd: int) -> list[str]:

@@ -19,11 +19,11 @@ from cw_snapshot.coordinator.policy.runner import runner_works
 from cw_snapshot.coordinator.records import operation_records as records
 from cw_snapshot.coordinator.records import start_findings
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
-from cw_snapshot.coordinator.records.jobs import JobRecord
+from cw_snapshot.coordinator.records.jobs import BadIdentityError, JobRecord
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.redaction import Redactor
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import read_json
+from cw_snapshot.coordinator.state import StateDamagedError, read_json
 from cw_snapshot.errors import CwError
 
 
@@ -74,7 +74,7 @@ class _Reading:
             if not records.is_part(folder.name):
                 with self._reading(f"operation {folder.name}"):
                     self._operation(folder)
-        for name in sorted({*filter(self._knows, self._store.names()), *self._store.cluster.names()}):
+        for name in sorted(filter(self._knows, self._names())):
             with self._reading(f"job {name}"):
                 self._record(self._job(name))
             with self._reading(f"policy history of {name}"):
@@ -102,9 +102,19 @@ class _Reading:
         except Exception as error:
             self._unread.append(f"{what}: {remote_facts.describe(error)}")
 
+    def _names(self) -> set[str]:
+        """The jobs that run, ended last, or have a kept operation."""
+        here, on_nodes = self._store, self._store.cluster
+        names = {*here.index.jobs(), *(job.id for job in on_nodes.active()), *filter(None, self._jobs)}
+        return names | here.index.recent() | on_nodes.index.recent()
+
     def _knows(self, name: str) -> bool:
         try:
-            return self._store.knows(name)
+            return self._store.knows(name) or self._store.cluster.find(name) is not None
+        except BadIdentityError:
+            return False
+        except StateDamagedError:
+            return True
         except (CwError, OSError) as error:
             self._unread.append(f"job {name}: {remote_facts.describe(error)}")
             return False

@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.lead.move_verdict import MoveUndecidedError, locate
 from cw_snapshot.coordinator.limits import callers_limits
 from cw_snapshot.coordinator.node.job_secrets import with_net_key, without_store_keys
 from cw_snapshot.coordinator.node.start import StartRequest, is_torchrun, job_environment
+from cw_snapshot.coordinator.protocol.probe import Sign, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
 from cw_snapshot.coordinator.records.jobs import now_text
@@ -50,8 +51,9 @@ class NodesMayRunJobError(CwError):
     """An earlier incarnation of job {job} may run on nodes that don't answer; two would write to the same
     files.
 
-    Fix: bring these nodes back; or, if you know that they are dead, name each with --assume-dead NODE, to
-    `cw-snapshot restore` or to `cw-snapshot stop {job}`.
+    Fix: bring these nodes and their agents back; or, if you know that they are dead, name each with
+    --assume-dead NODE, to `cw-snapshot restore` or to `cw-snapshot stop {job}`. A container waits until you
+    mark them as fenced (docs/spares.md) or remove them from the cluster file.
     """
 
     exit_code = ExitCode.REFUSED
@@ -81,14 +83,14 @@ def refuse_if_running(
     """Ask the cluster whether an earlier incarnation still runs, or another one is about to.
 
     :param nodes: where it ran. These must answer. All others are asked too, because another machine may have
-        moved the job since.
+        moved the job since; of those, the ones whose agent is merely slow must answer.
     :param assume_dead: need not answer. If one does, its answer counts.
     :param operation: that asks.
     :return: the nodes that have answered.
     :raises ClusterJobRunsError, NodesMayRunJobError, JobIsRestoredError: it runs, may run, or will.
     """
     needed = [node for node in dict.fromkeys(nodes) if node not in assume_dead]
-    answers = ask_everybody(job, cluster, needed)
+    answers, slow = ask_patiently(job, cluster, needed, assume_dead)
     if running := [node for node, answer in answers.items() if _running_trees(answer)]:
         raise ClusterJobRunsError(job=job, nodes=", ".join(running))
     _refuse_if_restored(job, answers, operation)
@@ -98,6 +100,7 @@ def refuse_if_running(
         for node, answer in answers.items()
         if node in needed and isinstance(answer, CwError)
     ]
+    silent += [f"{node}: {Sign.LISTENS.value}" for node in slow if node not in needed]
     if silent:
         raise NodesMayRunJobError(job=job, evidence=silent)
     return cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
@@ -129,6 +132,24 @@ def ask_everybody(job: str, cluster: Cluster, needed: Collection[str]) -> dict[s
                 for node, client in clients.items()
             }
         )
+
+
+def ask_patiently(
+    job: str, cluster: Cluster, needed: Collection[str] = (), assume_dead: Collection[str] = ()
+) -> tuple[dict[str, wire.NodeFacts | CwError], list[str]]:
+    """As :func:`ask_everybody`, but agents that are up get the full time. Names those that need more."""
+
+    def slow(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
+        errors = {n: a.message for n, a in answers.items() if isinstance(a, NodeUnreachableError)}
+        late = [n for n, why in errors.items() if "Deadline Exceeded" in why and n not in assume_dead]
+        signs = ask_all({node: partial(probe, cluster.address(node)) for node in late})
+        return [node for node in late if signs[node] is Sign.LISTENS]
+
+    answers = ask_everybody(job, cluster, needed)
+    if not (again := slow({node: answer for node, answer in answers.items() if node not in needed})):
+        return answers, []
+    later = ask_everybody(job, cluster.only(again), again)
+    return answers | later, slow(later)
 
 
 def _running_trees(answer: wire.NodeFacts | CwError) -> Sequence[int]:
@@ -168,13 +189,23 @@ def stays_so(
     return not jobs.is_changing(job.id) and follow(jobs, jobs.find(job.id) or job, cluster) == (job, trees)
 
 
+def note_if_ended(
+    jobs: ClusterJobs, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
+) -> None:
+    """After :func:`follow`: take a job out of the index if all its nodes say that it does not run."""
+    down = not any(isinstance(t, CwError) or t.state == wire.JobFacts.RUNNING for t in trees.values())
+    if down and stays_so(jobs, job, trees, cluster):
+        jobs.note_end(job)
+
+
 def may_run(jobs: ClusterJobs, job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> bool:
     """Whether every tree of a job runs, as far as its nodes answer.
 
     :param tell: receives the reason when one does not.
     """
     try:
-        _, trees = follow(jobs, job, cluster)
+        job, trees = follow(jobs, job, cluster)
+        note_if_ended(jobs, job, trees, cluster)
     except CwError as error:
         tell(f"job {job.id}: {error.message}")
         return True
@@ -224,7 +255,7 @@ def end(
     :raises JobIsRestoredError: it would run again in a moment.
     """
     trees = [(tree, node) for tree, node in enumerate(nodes) if node not in assume_dead]
-    answers = ask_everybody(job, cluster, ())
+    answers, _ = ask_patiently(job, cluster, (), assume_dead)
     _refuse_if_restored(job, answers)
     for node, answer in answers.items():
         trees += [(tree, node) for tree in _running_trees(answer) if (tree, node) not in trees]

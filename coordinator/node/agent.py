@@ -108,6 +108,7 @@ class Agent:
         self._node = node
         self._settings = settings
         self._epochs = Epochs(settings.state_dir / "epochs.json")
+        self._epochs.shorten()
         environment = {**os.environ, "CW_SNAPSHOT_STATE_DIR": str(settings.state_dir)}
         environment |= {name: value for name, value in settings.to_environment().items() if _OWN.search(name)}
         self.workers = Workers([sys.executable, *_WORKER], node, environment)
@@ -149,6 +150,11 @@ class Agent:
         return {**caller, **told, "address": caller["address"]}
 
     def describe(self, request: wire.DescribeRequest) -> wire.NodeFacts:
+        """Whether `request.job` runs comes from its own records, not from the index. If one of them is
+        damaged there is no answer, since "no" could start the job twice."""
+        state_dir, job = self._settings.state_dir, request.job
+        stores = [(None, JobStore(state_dir)), *tree_stores(state_dir).items()] if job else []
+        runs = [tree for tree, store in stores if store.knows(job) and store.find(job).runs]
         return wire.NodeFacts(
             protocol=service.PROTOCOL,
             version=version("cw-snapshot"),
@@ -160,9 +166,9 @@ class Agent:
                 for name, addresses in spaces.addresses().items()
             ],
             newest_epoch=self._epochs.newest_of_trees(request.job),
-            running_trees=self._running_trees(request.job),
+            running_trees=[tree for tree in runs if tree is not None],
             restores=self._restores(request.job),
-            running_jobs=sorted(set(running_jobs(self._settings.state_dir))),
+            running_jobs=sorted({*running_jobs(state_dir), *([job] if runs else [])}),
             standbys=[json.dumps(asdict(one)) for one in self._standbys.waiting(request.job)],
         )
 

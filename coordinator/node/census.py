@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.coordinator.protocol.links import Facts
-from cw_snapshot.coordinator.records.jobs import JobStore, JobView, readable, tree_stores
+from cw_snapshot.coordinator.records.jobs import JobStore, JobView, tree_stores
 from cw_snapshot.coordinator.settings import Settings
 
 
@@ -22,9 +22,7 @@ def trees(_node: str, settings: Settings, question: Facts) -> Facts:
 def running_jobs(state_dir: Path) -> Iterator[str]:
     """The job of every tree that runs here."""
     for store in (JobStore(state_dir), *tree_stores(state_dir).values()):
-        yield from (
-            view.record.id for view in readable(store.names(), store.find, lambda _: None) if view.runs
-        )
+        yield from (view.record.id for view in store.all_running())
 
 
 def _sighting(tree: int, view: JobView) -> Facts:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.protocol import deadlines, renewals, verdicts
 from cw_snapshot.coordinator.protocol.verdicts import Verdict
+from cw_snapshot.coordinator.records.jobs import tree_stores
 from cw_snapshot.coordinator.records.ledger import FOOTPRINT, PROMISE, Ledger
 from cw_snapshot.coordinator.records.presence import lives
 from cw_snapshot.coordinator.state import BusyError, exclusive, read_json, read_record
@@ -65,10 +66,13 @@ class MoveWatch:
 
     def parked(self, operation: str) -> bool:
         """Whether a promise of that move has not been kept yet."""
-        return any((read_json(path) or {}).get("operation") == operation for path in self._promises())
+        return any((read_json(path) or {}).get("operation") == operation for path in self._files(PROMISE))
 
-    def _promises(self) -> list[Path]:
-        return list(self._state_dir.glob(f"trees/*/jobs/*/{PROMISE}"))
+    def _files(self, *names: str) -> list[Path]:
+        """A job stays in the index while it has a promise or a footprint."""
+        stores = tree_stores(self._state_dir).values()
+        folders = [store.folder(job) for store in stores for job in store.index.jobs()]
+        return [path for name in names for folder in folders if (path := folder / name).exists()]
 
     def _answer(self, link: socket.socket) -> None:
         ledger = self._ledger
@@ -88,7 +92,11 @@ class MoveWatch:
     def _watch(self) -> None:
         while True:
             self._wake.clear()
-            found = [*self._promises(), *self._state_dir.glob(f"trees/*/jobs/*/{FOOTPRINT}")]
+            try:
+                found = self._files(PROMISE, FOOTPRINT)
+            except Exception as error:
+                found = []
+                self._say(f"warning: the jobs of this node can't be listed: {error}")
             for path in found:
                 try:
                     (self._tend if path.name == PROMISE else _clear_away)(path)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.records.cluster_records import JobRecords
 from cw_snapshot.coordinator.records.job_names import fitted
-from cw_snapshot.coordinator.records.jobs import JobRecord, JobState, readable, tree_stores
+from cw_snapshot.coordinator.records.jobs import JobRecord, JobState, tree_stores
 from cw_snapshot.coordinator.records.standbys import Target
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.kernel import procfs
@@ -60,7 +60,7 @@ def job_in(container: Container, name: str | None, state_dir: Path) -> tuple[str
     """
     records = JobRecords(state_dir)
     for store in (records, *tree_stores(state_dir).values()):
-        for view in readable(store.names(), store.find, lambda _: None):
+        for view in store.all_running():
             if view.state is JobState.RUNNING and _holds(container, view.record):
                 job = view.record.id
                 if name not in (None, job):

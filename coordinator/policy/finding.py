@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
 
@@ -48,15 +48,18 @@ def running_jobs(
     return [replace(job, limit=ends.of(job.labels, job.limit)) for job in found]
 
 
-def movable_jobs(settings: Settings, over: Over) -> list[Job]:
-    """Jobs on a cluster's nodes that were not stopped, running or not; no pods. Asks no node.
+def movable_jobs(settings: Settings, over: Over, watched: Collection[str] = ()) -> list[Job]:
+    """Jobs on a cluster's nodes that may run; no pods. Asks no node.
 
     The newest come first, since they most likely run.
+
+    :param watched: these count even if they are down, unless they were stopped.
     """
     jobs = ClusterJobs(settings.state_dir)
-    known = filter(None, readable(jobs.names(), jobs.find, lambda _: None))
+    known = jobs.active()
+    known += filter(None, readable(set(watched) - {job.id for job in known}, jobs.find))
     movable = []
-    for job in sorted(known, key=lambda job: str(job.started), reverse=True):
+    for job in sorted(known, key=lambda job: job.started, reverse=True):
         with failing_alone(job.id, lambda _: None):  # the runner's poll reports it
             if not job.stopped and over.get(job.id) != job and not _namespace(job.owner):
                 movable.append(checked(Job(job.id, job.incarnation, 0.0, job.labels)))
@@ -70,7 +73,7 @@ def _namespace(owner: str) -> str:
 
 
 def _of_node(store: JobStore, tell: Tell) -> Iterator[Job]:
-    for view in readable(store.names(), store.find, tell):
+    for view in store.all_running(tell):
         record = view.record
         if view.state is JobState.RUNNING:
             with failing_alone(record.id, tell):
@@ -83,7 +86,7 @@ def _of_nodes(
     settings: Settings, now: Now, tell: Tell, takes: CachedTakes | None, over: Over
 ) -> Iterator[Job]:
     jobs = ClusterJobs(settings.state_dir)
-    known = [job for job in readable(jobs.names(), jobs.find, tell) if job and over.get(str(job.id)) != job]
+    known = [job for job in jobs.active(tell) if over.get(job.id) != job]
     if settings.cluster is None or not known:
         return
     # gRPC takes as much memory as all the rest of a runner.

@@ -7,7 +7,7 @@ survivors crash. Each job has its own loops, so no take, sensor or other job del
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -32,7 +32,8 @@ class Healer:
     def __init__(self, settings: Settings, shared: Shared) -> None:
         self._settings, self._shared = settings, shared
         self._orders: tuple[PolicyDocument, RealWork] | None = None
-        self._swept = False
+        self._left: set[str] | None = None
+        """Jobs whose charts say that they are watched, and that have no case."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._read_at: dict[str, float] = {}
 
@@ -70,8 +71,11 @@ class Healer:
         assert self._orders is not None
         (document, work), cases = self._orders, self._shared.cases
         wanted = {}
+        if self._left is None:
+            self._left = set(await asyncio.to_thread(self._watched, self._shared.charts.names()))
+        left = set(self._left)
         if any(rules.heals for rules in rules_of(document).values()):
-            jobs = await asyncio.to_thread(movable_jobs, self._settings, self._shared.over)
+            jobs = await asyncio.to_thread(movable_jobs, self._settings, self._shared.over, {*left, *cases})
             wanted = {job: rules for job, rules in assign(document, jobs).items() if rules.heals}
         for job in cases.keys() - wanted.keys():
             cases[job].open = False
@@ -81,17 +85,23 @@ class Healer:
                 self._tasks.add(task := asyncio.create_task(self._attend(cases[job])))
                 task.add_done_callback(self._tasks.discard)
             cases[job].rules, cases[job].work = rules, work
-        if not self._swept:
-            self._sweep()
+        self._sweep(left - cases.keys())
+        self._left -= left
 
-    def _sweep(self) -> None:
+    def _watched(self, jobs: Iterable[str]) -> dict[str, Chart]:
+        found, now = {}, self._shared.now()
+        for job in jobs:
+            with suppress(Exception):  # a damaged chart is reported when its job is healed
+                if (chart := self._shared.charts.of(job, now)).watched is not None or chart.unfinished:
+                    found[job] = chart
+        return found
+
+    def _sweep(self, jobs: Iterable[str]) -> None:
         """What happens to a job while no policy heals it is not made up for later."""
         charts, now = self._shared.charts, self._shared.now()
-        for job in set(charts.names()) - self._shared.cases.keys():
-            with suppress(Exception):  # a damaged chart is reported when its job is healed
-                if (chart := charts.of(job, now)).watched is not None or chart.unfinished:
-                    charts.save(job, replace(chart, watched=None, recovering=False, moving=False), now)
-        self._swept = True
+        for job, chart in self._watched(jobs).items():
+            with suppress(Exception):
+                charts.save(job, replace(chart, watched=None, recovering=False, moving=False), now)
 
     def _open(self, job: str, rules: Rules, work: RealWork) -> Case:
         # gRPC takes as much memory as all the rest of a runner.
@@ -117,7 +127,7 @@ class Healer:
         await _announce(case)
         await case.ask(case.examiner.close)
         del self._shared.cases[case.job]
-        self._swept = False
+        self._left = {*(self._left or ()), case.job}
 
 
 async def _repeat(case: Case, step: Callable[[], Awaitable[None]], why: str = "") -> None:

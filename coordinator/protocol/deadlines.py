@@ -51,6 +51,12 @@ LOOK = _SECOND / 20
 """How often to look for a change that a job is waiting for."""
 SILENCE = 2 * _SECOND
 """A node that takes longer to say what it runs is silent. That alone never makes it dead."""
+PROBE = _SECOND
+"""For a node's kernel to accept or refuse a connection."""
+GONE = 15 * _SECOND
+"""For so long a node must show no sign of life before a standby runs its job elsewhere."""
+SLOW_NODE = 600 * _SECOND
+"""A requeued job waits so long for an agent that is up and does not answer."""
 HURRIED_ABORT = 0.3 * _SECOND
 """For a take or move that waits for a dead node to abort. Then its command is killed."""
 _CONNECTION = _SECOND / 1000

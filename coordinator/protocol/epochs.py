@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.coordinator.state import make_private, read_json, write_json
+from cw_snapshot.errors import CwError
+
+_KEPT = 256
+_FORGOTTEN = "*"
+"""The key of the newest epoch that was dropped. It stands for every job without a key."""
 
 
 class Epochs:
-    """The newest operation of each job, kept in a file."""
+    """The newest operation of each job, kept in a file of bounded size."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -18,12 +24,14 @@ class Epochs:
 
     def newest(self, job: str) -> int:
         """0 when there was none."""
-        return int((read_json(self._path) or {}).get(job, 0))
+        known = read_json(self._path) or {}
+        return int(known.get(job, known.get(_FORGOTTEN, 0)))
 
     def newest_of_trees(self, job: str) -> int:
         """As :meth:`newest`, of all trees that a node has of a job; their keys are JOB/TREE."""
         known = read_json(self._path) or {}
-        return max((int(epoch) for key, epoch in known.items() if key.partition("/")[0] == job), default=0)
+        wanted = (job, _FORGOTTEN)
+        return max((int(epoch) for key, epoch in known.items() if key.partition("/")[0] in wanted), default=0)
 
     def next(self, job: str, seen: int = 0) -> int:
         """The number of a new operation: larger than all before.
@@ -39,8 +47,22 @@ class Epochs:
         """Remember that an operation begins; false when a newer one, or this one, has begun before."""
         with self._lock:
             known = read_json(self._path) or {}
-            if epoch <= int(known.get(job, 0)):
+            if epoch <= int(known.get(job, known.get(_FORGOTTEN, 0))):
                 return False
             make_private(self._path.parent)
-            write_json(self._path, {**known, job: epoch})
+            write_json(self._path, _newest({**known, job: epoch}))
             return True
+
+    def shorten(self) -> None:
+        """Older releases kept every job."""
+        with self._lock, suppress(OSError, CwError):
+            if len(known := read_json(self._path) or {}) > _KEPT + 1:
+                write_json(self._path, _newest(known))
+
+
+def _newest(known: dict[str, int]) -> dict[str, int]:
+    jobs = sorted(known.keys() - {_FORGOTTEN}, key=known.__getitem__)
+    if len(jobs) <= _KEPT:
+        return known
+    forgotten = max(known.get(_FORGOTTEN, 0), known[jobs[-_KEPT - 1]])
+    return {_FORGOTTEN: forgotten, **{job: known[job] for job in jobs[-_KEPT:]}}

@@ -5,15 +5,32 @@ Light to import: every command about a job checks whether it is one of these.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.records.jobs import JobNotFoundError, JobStore, check_identity
+from cw_snapshot.coordinator.records.index import catching_up
+from cw_snapshot.coordinator.records.index.entries import Index
+from cw_snapshot.coordinator.records.jobs import (
+    BadIdentityError,
+    JobNotFoundError,
+    JobStore,
+    check_identity,
+    readable,
+)
 from cw_snapshot.coordinator.records.presence import is_held
-from cw_snapshot.coordinator.state import BusyError, exclusive, make_private, read_record, write_json
+from cw_snapshot.coordinator.state import (
+    BusyError,
+    exclusive,
+    make_private,
+    read_record,
+    read_typed,
+    write_json,
+)
+from cw_snapshot.errors import CwError
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,27 +105,70 @@ class ClusterJobs:
 
     def __init__(self, state_dir: Path) -> None:
         self._folder = state_dir / "cluster-jobs"
+        self.index = Index(state_dir, "cluster-jobs", durable=True)
+        self._own_change = partial(catching_up.own_change, self.index, self._folder)
 
     def find(self, job: str) -> ClusterJob | None:
-        return read_record(self._folder / f"{check_identity('job id', job)}.json", ClusterJob)
+        return read_typed(self._folder / f"{check_identity('job id', job)}.json", ClusterJob)
 
     def save(self, record: ClusterJob) -> None:
         make_private(self._folder)
-        write_json(self._folder / f"{record.id}.json", asdict(record))
+        with ExitStack() as around:
+            if not record.stopped:
+                around.enter_context(self.index.adding(record.id))
+            with self._own_change():
+                write_json(self._folder / f"{record.id}.json", asdict(record))
+        if record.stopped:
+            self.note_end(record)
+
+    def active(self, tell: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
+        """The jobs that nobody has seen to end. Asks no node, and the others cost nothing.
+
+        :param tell: gets the error of each damaged record.
+        """
+        found, stamp, now = set[str](), self.index.stamp, catching_up.modified(self._folder)
+        if now is not None and now != stamp:  # an older release may have written records
+            since = stamp if stamp is not None and stamp < now else None
+            written = partial(catching_up.changed, self._folder, ".json", since)
+            found = catching_up.search(self.index, now, written, self._is_over)
+        entries = self.index.entries()
+        known = readable(sorted({*entries, *found}), self.find, tell)
+        jobs = {job.id: job for job in known if job and not job.stopped}
+        for job in entries.keys() - jobs.keys():
+            self.index.drop(job, entries[job], partial(self._is_over, job))
+        return list(jobs.values())
+
+    def _is_over(self, job: str) -> bool:
+        try:
+            found = ClusterJobs.find(self, job)  # whoever owns it
+        except CwError as error:
+            return isinstance(error, BadIdentityError)
+        return found is None or found.stopped
+
+    def note_end(self, job: ClusterJob) -> None:
+        """No tree of this record runs, or is about to: it is not :meth:`active` any more."""
+        self.index.drop(job.id, self.index.entries().get(job.id, ()), lambda: self.find(job.id) == job)
+
+    @contextmanager
+    def _locked(self, job: str, suffix: str) -> Iterator[None]:
+        with ExitStack() as held:
+            with self._own_change():
+                held.enter_context(exclusive(self._folder / f"{check_identity('job id', job)}{suffix}", job))
+            yield
 
     def alone(self, job: str) -> AbstractContextManager[None]:
         """Lock a job for a start, take or restore.
 
         :raises BusyError: it is already locked.
         """
-        return exclusive(self._folder / f"{check_identity('job id', job)}.lock", job)
+        return self._locked(job, ".lock")
 
     def returning(self, job: str) -> AbstractContextManager[None]:
         """Say that the job will be back, although its trees may end meanwhile.
 
         :raises BusyError: another command is bringing it back.
         """
-        return exclusive(self._folder / f"{check_identity('job id', job)}.returning", job)
+        return self._locked(job, ".returning")
 
     def is_busy(self, job: str) -> bool:
         """Whether somebody holds :meth:`alone`."""
@@ -158,7 +218,8 @@ class ClusterJobs:
     def begin_move(self, move: OpenMove) -> None:
         # Older versions fail at a field of `after` that they don't know.
         after = {name: value for name, value in move.after.items() if name != "start_findings"}
-        write_json(self._move_path(move.job), asdict(replace(move, after=after)))
+        with self._own_change():
+            write_json(self._move_path(move.job), asdict(replace(move, after=after)))
 
     def open_move(self, job: str) -> OpenMove | None:
         """The open move of the job's present incarnation, unless that was stopped."""
@@ -176,10 +237,11 @@ class ClusterJobs:
         self.begin_move(replace(move, verdict=verdict))
 
     def close_move(self, job: str) -> None:
-        self._move_path(job).unlink(missing_ok=True)
+        with self._own_change():
+            self._move_path(job).unlink(missing_ok=True)
 
     def names(self) -> list[str]:
-        """The names of all jobs ever started from here on nodes of a cluster."""
+        """All jobs ever started from here on nodes of a cluster. Costs as much as that history."""
         return sorted(path.stem for path in self._folder.glob("*.json")) if self._folder.is_dir() else []
 
 

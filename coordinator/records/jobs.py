@@ -12,9 +12,21 @@ from enum import Enum
 from pathlib import Path
 from typing import Any, TypeVar
 
+from cw_snapshot.coordinator.records.index.of_node import NodeIndex
+from cw_snapshot.coordinator.records.job_errors import JobNotRunningError as JobNotRunningError
+from cw_snapshot.coordinator.records.job_errors import JobOutOfSightError as JobOutOfSightError
+from cw_snapshot.coordinator.records.job_errors import JobRunsError as JobRunsError
+from cw_snapshot.coordinator.records.job_errors import PartOfJobError as PartOfJobError
 from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
-from cw_snapshot.coordinator.records.presence import RUNNING_LOCK, lives, lives_out_of_sight, space_of
-from cw_snapshot.coordinator.state import make_private, read_json, read_record, write_json
+from cw_snapshot.coordinator.records.presence import (
+    RUNNING_LOCK,
+    is_gone,
+    is_held,
+    lives,
+    lives_out_of_sight,
+    space_of,
+)
+from cw_snapshot.coordinator.state import StateDamagedError, make_private, read_json, read_typed, write_json
 from cw_snapshot.errors import CwError, ExitCode, LimitError, UsageError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import Launched, host_pid
@@ -38,44 +50,6 @@ class JobNotFoundError(CwError):
     """There is no job {job!r} on this node.
 
     Fix: `cw-snapshot ps --all` lists them.
-    """
-
-    exit_code = ExitCode.NOT_FOUND
-
-
-class JobRunsError(CwError):
-    """Job {job} is already running as incarnation {incarnation} below pid {pid}.
-
-    Fix: `cw-snapshot stop {job}` first. `cw-snapshot run --job-id OTHER` starts a new job beside it.
-    """
-
-    exit_code = ExitCode.REFUSED
-
-
-class JobOutOfSightError(CwError):
-    """Job {job} runs, in another container or on another machine: its processes can't be seen from here.
-
-    Fix: run this command there. It will work here once that container has ended.
-    """
-
-    exit_code = ExitCode.REFUSED
-
-
-class PartOfJobError(CwError):
-    """This command is part of job {job}, and would stop or end itself.
-
-    Fix: run it outside the job, where you ran `cw-snapshot run`. A policy takes jobs on schedule:
-    docs/policy.md.
-    """
-
-    exit_code = ExitCode.REFUSED
-
-
-class JobNotRunningError(CwError):
-    """Job {job} does not run: {state}.
-
-    Fix: `cw-snapshot logs {job}` may show why. `cw-snapshot restore latest:{job}` restores it if it has a
-    snapshot.
     """
 
     exit_code = ExitCode.NOT_FOUND
@@ -189,6 +163,7 @@ class JobStore:
 
     def __init__(self, state_dir: Path) -> None:
         self._jobs = state_dir / "jobs"
+        self.index = NodeIndex(state_dir, self._is_over)
 
     def folder(self, job: str) -> Path:
         return self._jobs / check_identity("job id", job)
@@ -198,7 +173,7 @@ class JobStore:
 
     def find(self, job: str) -> JobView:
         """:raises JobNotFoundError: no such job was ever started here."""
-        record = read_record(self.folder(job) / "job.json", JobRecord)
+        record = read_typed(self.folder(job) / "job.json", JobRecord)
         if record is None:
             raise JobNotFoundError(job=job)
         return view_of(record)
@@ -235,14 +210,44 @@ class JobStore:
                 raise JobRunsError(job=job, incarnation=view.record.incarnation, pid=view.record.init)
 
     def names(self) -> list[str]:
-        """The names of all jobs ever started here."""
+        """The names of all jobs ever started here. Costs as much as the node's history."""
         return sorted(folder.name for folder in self._jobs.iterdir()) if self._jobs.is_dir() else []
 
     def all(self) -> list[JobView]:
-        if not self._jobs.is_dir():
-            return []
-        found = (read_record(folder / "job.json", JobRecord) for folder in sorted(self._jobs.iterdir()))
-        return [view_of(record) for record in found if record]
+        return list(readable(self.names(), self.find))
+
+    def all_running(self, tell: Callable[[str], None] = lambda _: None) -> list[JobView]:
+        """The jobs that run. Ended ones cost nothing.
+
+        :param tell: gets the error of each damaged record.
+        """
+        entries = self.index.jobs()
+        found = {view.record.id: view for view in readable(entries, self.find, tell) if view.runs}
+        for job in entries.keys() - found.keys():
+            self.index.drop_if_over(job, entries[job])
+        return list(found.values())
+
+    def _is_over(self, job: str) -> bool:
+        """Whether a job has certainly ended, whoever owns it, and no move has left work for the agent."""
+        if not _IDENTITY.fullmatch(job):
+            return True
+        try:
+            view = JobStore.find(self, job)
+            record = view.record
+            lost = view.state is JobState.LOST and is_gone(Path(record.status), record.boot, record.space)
+            if not (lost or view.state is JobState.ENDED):
+                return False
+        except JobNotFoundError:
+            pass
+        except Exception:  # a damaged record may have any shape
+            return False
+        if self._jobs.parent.parent.name != "trees":
+            return True
+        from cw_snapshot.coordinator.records.ledger import FOOTPRINT, PROMISE  # it imports us
+
+        # The lock first: its holder may yet write these files.
+        busy = is_held(self.lock_path(job))
+        return not (busy or any((self.folder(job) / name).exists() for name in (PROMISE, FOOTPRINT)))
 
     def next_incarnation(self, job: str, least: int = 0) -> tuple[int, Path]:
         """Number and new folder for another incarnation of a job that does not run.
@@ -253,6 +258,7 @@ class JobStore:
         from cw_snapshot.snapshot.files.records import OLD_COPIES  # `ps` can do without
 
         self.refuse_if_running(job)
+        self.index.before_start(job)
         for copies in self.folder(job).glob(f"*/{OLD_COPIES}"):  # snapshots have their own
             shutil.rmtree(copies, ignore_errors=True)
         incarnation = self.free_incarnation(job, least)
@@ -269,14 +275,17 @@ class JobStore:
 
     def save(self, record: JobRecord) -> None:
         make_private(self.folder(record.id))
-        write_json(self.folder(record.id) / "job.json", asdict(record))
+        with self.index.adding(record.id):
+            write_json(self.folder(record.id) / "job.json", asdict(record))
 
     def forget(self, job: str) -> None:
         """Remove the record of a job that never ran here."""
         (self.folder(job) / "job.json").unlink(missing_ok=True)
 
 
-def readable(names: Iterable[str], find: Callable[[str], T], tell: Callable[[str], None]) -> Iterator[T]:
+def readable(
+    names: Iterable[str], find: Callable[[str], T], tell: Callable[[str], None] = lambda _: None
+) -> Iterator[T]:
     """Read the records of some jobs. A damaged one is reported and does not hide the others."""
     for name in names:
         try:
@@ -297,8 +306,8 @@ def tree_store(state_dir: Path, tree: int) -> JobStore:
 def tree_stores(state_dir: Path) -> dict[int, JobStore]:
     """All of them, by number."""
     folder = state_dir / "trees"
-    numbers = sorted(int(entry.name) for entry in folder.iterdir()) if folder.is_dir() else []
-    return {number: tree_store(state_dir, number) for number in numbers}
+    names = [entry.name for entry in folder.iterdir()] if folder.is_dir() else []
+    return {tree: tree_store(state_dir, tree) for tree in sorted(map(int, filter(str.isdecimal, names)))}
 
 
 def new_record(
@@ -353,9 +362,12 @@ def view_of(record: JobRecord) -> JobView:
     else:
         state = JobState.ELSEWHERE if lives_out_of_sight(status, Path(record.log)) else JobState.LOST
     ended = read_json(status)
-    if ended is not None:
-        return JobView(record, JobState.ENDED, ended["exit_code"], ended["signal"])
-    return JobView(record, state)
+    if ended is None:
+        return JobView(record, state)
+    try:
+        return JobView(record, JobState.ENDED, int(ended["exit_code"]), int(ended["signal"]))
+    except (KeyError, TypeError, ValueError) as error:
+        raise StateDamagedError(path=status, why=repr(error)) from error
 
 
 def discard_incarnation(folder: Path) -> None:

@@ -6,11 +6,19 @@ id passes to another owner meanwhile.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs, JobRecords
 from cw_snapshot.coordinator.records.job_names import is_shared
-from cw_snapshot.coordinator.records.jobs import JobNotFoundError, JobStore, JobView, readable, tree_store
+from cw_snapshot.coordinator.records.jobs import (
+    JobNotFoundError,
+    JobStore,
+    JobView,
+    readable,
+    tree_store,
+    tree_stores,
+)
 from cw_snapshot.coordinator.records.owners import of_uid, owner_of
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -45,6 +53,9 @@ class _OwnClusterJobs(ClusterJobs):
     def names(self) -> list[str]:
         return [job.id for job in readable(super().names(), self.find, lambda _: None) if job]
 
+    def active(self, tell: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
+        return super().active()  # a damaged record may be anybody's
+
     def refuse_foreign(self, job: str) -> None:
         if (found := super().find(job)) and keeps_id(found, self._owner):
             raise JobIdTakenError(job=job)
@@ -76,6 +87,9 @@ class OwnJobs(JobRecords):
     def all(self) -> list[JobView]:
         return list(readable(super().names(), self.find, lambda _: None))
 
+    def all_running(self, tell: Callable[[str], None] = lambda _: None) -> list[JobView]:
+        return super().all_running()  # a damaged record may be anybody's
+
     def names(self) -> list[str]:
         return [view.record.id for view in self.all()]
 
@@ -88,6 +102,12 @@ class OwnJobs(JobRecords):
             raise JobIdTakenError(job=job)
         self.cluster.refuse_foreign(job)
         super().refuse_if_running(job)
+
+
+def running_jobs_of(state_dir: Path, owner: str) -> set[str]:
+    """The jobs of one owner that run on this node, wholly or in part."""
+    stores = (JobStore(state_dir), *tree_stores(state_dir).values())
+    return {v.record.id for store in stores for v in store.all_running() if owner_of(v.record) == owner}
 
 
 def trees_for(state_dir: Path, tree: int, uid: int | None) -> JobStore:

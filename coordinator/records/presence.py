@@ -75,6 +75,11 @@ def lives_out_of_sight(status: Path, log: Path) -> bool:
     return _is_written(log) if locked is None else locked
 
 
+def is_gone(status: Path, boot: str, space: int) -> bool:
+    """Of a job that we find no trace of: whether we would have. One that a cw-standby started has no lock."""
+    return boot != procfs.boot_id() or seen_from_here(space) or is_locked(status) is False
+
+
 def _is_written(path: Path) -> bool:
     """Whether any process on this machine has the file open for writing, which prevents a read lease
     (fcntl(2), F_SETLEASE)."""

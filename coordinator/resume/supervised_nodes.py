@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from cw_snapshot.coordinator.lead.cluster import Cluster
 from cw_snapshot.coordinator.lead.site import Site
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.probe import Sign
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.abort import abort
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob
@@ -37,7 +39,7 @@ class OnNodes(Supervised):
     tell: Tell
     started_again: bool
     """The scheduler requeued it. Surviving trees are stopped, and unreachable nodes outside the new
-    allocation count as dead."""
+    allocation count as dead. Slow ones don't: the scheduler has not ended their trees."""
     log_begin: int | None = 0
     _runs: cluster_jobs.StillRuns | None = None
 
@@ -58,10 +60,21 @@ class OnNodes(Supervised):
     def refuse_if_running(self) -> None:
         job = self.request.job
         if self.started_again:
+            self._await_slow_nodes()
             for node, _ in cluster_jobs.end(job, [], self.cluster, deadlines.STOP_GRACE):
                 self.tell(f"{job} still ran on {node}, since before it was queued again; it was ended")
         known = self._store.cluster.find(job)
         cluster_jobs.refuse_if_running(job, known.may_run_on if known else [], self.cluster, self._given_up)
+
+    def _await_slow_nodes(self) -> None:
+        job, told = self.request.job, ""
+        deadline = time.monotonic() + deadlines.SLOW_NODE.total_seconds()
+        while slow := cluster_jobs.ask_patiently(job, self.cluster)[1]:
+            evidence = [f"{node}: {Sign.LISTENS.value}" for node in slow]
+            if time.monotonic() > deadline:
+                raise cluster_jobs.NodesMayRunJobError(job=job, evidence=evidence)
+            if told != (told := f"waiting, since {job} may still run on {'; '.join(evidence)}"):
+                self.tell(told)
 
     def start(self) -> None:
         nodes = list(self.nodes)

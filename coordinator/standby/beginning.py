@@ -33,6 +33,7 @@ from cw_snapshot.coordinator.standby.caller import Caller, send
 from cw_snapshot.coordinator.standby.gathering import ContainersIncompleteError, gather
 from cw_snapshot.coordinator.standby.request import MESSAGE
 from cw_snapshot.coordinator.standby.service import libraries_for
+from cw_snapshot.coordinator.standby.silence import Silence
 from cw_snapshot.coordinator.state import exclusive
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, with_libraries
@@ -90,11 +91,12 @@ def _follow(caller: Caller, deadline: float) -> None:
 
 def _lead(caller: Caller, deadline: float) -> None:
     told, begun = "", time.monotonic()
+    silence = Silence(min(deadlines.GONE, caller.request.wait / 4).total_seconds())
     while True:
         everybody: list[Standby] = []
         try:
             with caller.standbys.announced(caller.standby):
-                everybody, silent = _gather(caller)
+                everybody, silent = _gather(caller, silence)
                 return _resume_or_start(caller, everybody, silent)
         except CwError as error:
             passes = error.code in NOT_NOW or isinstance(error, ContainersIncompleteError)
@@ -102,20 +104,21 @@ def _lead(caller: Caller, deadline: float) -> None:
                 with suppress(CwError):
                     _answer(caller, everybody, error=error_document(error))
                 raise
-            if told != (told := f"waiting: {error.message}"):
+            nodes = error.evidence if error.code == "nodes-may-run-job" else []
+            if told != (told := " ".join(["waiting:", error.message, *nodes])):
                 caller.tell(told)
         # At random, so that two rivals don't step back for each other for ever.
         time.sleep(deadlines.next_gathering(time.monotonic() - begun) * random.uniform(0.5, 1.5))  # noqa: S311
 
 
-def _gather(caller: Caller) -> tuple[list[Standby], list[str]]:
-    """The job's standbys, and silent nodes. Those count as dead: a scheduler has started the job again."""
+def _gather(caller: Caller, silence: Silence) -> tuple[list[Standby], list[str]]:
+    """The job's standbys, and the nodes that count as dead."""
     waiting, silent = caller.standbys.waiting(caller.job), list[str]()
     caller.records.refuse_if_running(caller.job)
     if caller.settings.cluster is not None:
         from cw_snapshot.coordinator.standby import peers  # gRPC is slow to import
 
-        others, silent = peers.look_around(caller)
+        others, silent = peers.look_around(caller, silence)
         waiting += others
     return gather(caller.standby, waiting), silent
 

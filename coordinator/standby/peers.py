@@ -3,16 +3,29 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from cw_snapshot.coordinator.lead.cluster import Cluster, answers_of, ask_all
-from cw_snapshot.coordinator.lead.cluster_jobs import ClusterJobRunsError, ask_everybody
+from cw_snapshot.coordinator.lead.cluster_jobs import (
+    ClusterJobRunsError,
+    NodesMayRunJobError,
+    ask_everybody,
+    ask_patiently,
+)
+from cw_snapshot.coordinator.opening import open_repository
+from cw_snapshot.coordinator.protocol.probe import Sign, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.cluster_records import ClusterJob
 from cw_snapshot.coordinator.records.standbys import Standby
+from cw_snapshot.coordinator.schedulers import scheduler_of
 from cw_snapshot.coordinator.standby.caller import Caller
+from cw_snapshot.coordinator.standby.silence import Silence
 from cw_snapshot.errors import CwError
+from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 
 
 def _cluster(caller: Caller) -> Cluster:
@@ -21,22 +34,43 @@ def _cluster(caller: Caller) -> Cluster:
     return Cluster.load(caller.settings.cluster)
 
 
-def _awake(caller: Caller, cluster: Cluster) -> dict[str, wire.NodeFacts]:
-    answers = ask_everybody(caller.job, cluster, [caller.node])
+def _awake(answers: Mapping[str, wire.NodeFacts | CwError]) -> dict[str, wire.NodeFacts]:
     return {node: facts for node, facts in answers.items() if not isinstance(facts, CwError)}
 
 
-def look_around(caller: Caller) -> tuple[list[Standby], list[str]]:
-    """The job's standbys on other nodes, and the nodes that don't answer.
+def look_around(caller: Caller, silence: Silence) -> tuple[list[Standby], list[str]]:
+    """The job's standbys on other nodes, and the nodes that count as dead.
 
-    :raises ClusterJobRunsError: it still runs somewhere.
+    :raises ClusterJobRunsError, NodesMayRunJobError: it still runs somewhere, or may.
     """
     cluster = _cluster(caller)
-    awake = _awake(caller, cluster)
+    awake = _awake(ask_patiently(caller.job, cluster, [caller.node])[0])
     if running := [node for node, facts in awake.items() if caller.job in facts.running_jobs]:
         raise ClusterJobRunsError(job=caller.job, nodes=", ".join(running))
+    silent = [node for node in cluster.nodes if node not in awake]
+    signs = answers_of(ask_all({n: partial(probe, cluster.nodes[n]) for n in _not_off(caller, silent)}))
+    hosts = _hosts(caller) if Sign.REFUSES in signs.values() else ()
+    if doubts := silence.doubts(signs, hosts, time.monotonic()):
+        raise NodesMayRunJobError(job=caller.job, evidence=doubts)
     told = [one for node, facts in awake.items() if node != caller.node for one in facts.standbys]
-    return [Standby.from_json(json.loads(one)) for one in told], [n for n in cluster.nodes if n not in awake]
+    return [Standby.from_json(json.loads(one)) for one in told], silent
+
+
+def _not_off(caller: Caller, nodes: Sequence[str]) -> list[str]:
+    if not nodes:
+        return []
+    job = ClusterJob(caller.job, 0, list(nodes), [], "")
+    return [node for node, state in scheduler_of(job, caller.settings).states(nodes).items() if not state.off]
+
+
+def _hosts(caller: Caller) -> set[str]:
+    """Where the job ran, by our record and by its newest snapshot."""
+    known, repository = caller.records.cluster.find(caller.job), open_repository(caller.settings)
+    hosts = set(known.may_run_on if known else ())
+    for ref in repository.list_snapshots(caller.job)[-1:]:
+        with suppress(IntegrityError, SnapshotNotFoundError):
+            hosts.update(one.node for one in repository.read_commit(ref).nodes)
+    return hosts
 
 
 def answer(caller: Caller, others: Sequence[Standby], word: Mapping[str, Any]) -> None:
@@ -48,7 +82,13 @@ def answer(caller: Caller, others: Sequence[Standby], word: Mapping[str, Any]) -
 def pass_notice(caller: Caller) -> bool:
     """Give the notice to the standby of tree 0; false if no node that answers has that tree."""
     cluster = _cluster(caller)
-    leads = [node for node, facts in _awake(caller, cluster).items() if 0 in facts.running_trees]
+
+    def leading(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
+        return [node for node, facts in _awake(answers).items() if 0 in facts.running_trees]
+
+    # Some other slow node must not use up the grace time.
+    leads = leading(ask_everybody(caller.job, cluster, [caller.node]))
+    leads = leads or leading(ask_patiently(caller.job, cluster)[0])
     with cluster.connect(leads) as clients:
         for client in clients.values():
             client.notice(caller.job)

@@ -9,7 +9,7 @@ import pytest
 
 from tests.containers.image import JOBS
 from tests.containers.pods import NOTICE, Pods
-from tests.containers.standbys import counts
+from tests.containers.standbys import COUNT, counts
 from tests.lab.cluster import EXCHANGE
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
 
@@ -102,3 +102,20 @@ def test_one_container_changes_node_and_address(pods):
         old = new
     pods.slow.write_text("dial the first address")
     old.await_log("dialled")
+
+
+@pytest.mark.slow  # it waits for silent nodes
+def test_a_slow_node_keeps_its_job_and_a_dead_one_does_not(pods):
+    old = pods.agents["n1"].run(pods.podman, "one", COUNT)
+    assert counts(old), old.logs()
+    pods.engine.ok("take", "one", "--state-dir", pods.lab.folder / "nodes/n1", "--max-pause", "60s")
+    pods.agents["n1"].process.send_signal(signal.SIGSTOP)
+    new = pods.agents["n2"].run(pods.podman, "one", COUNT)
+    new.await_log("n1: it is up, and its agent is slow")
+    pods.agents["n1"].kill()
+    new.await_log("n1: it is up without an agent")
+    assert counts(old), old.logs()
+    old.remove()
+    pods.lab.kill("n1", confirmed=False)
+    new.await_log("goes on from")
+    assert counts(new), new.logs()

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.records.cluster_records import ClusterJobs, OpenMove
+from cw_snapshot.coordinator.records.jobs import tree_store
 from cw_snapshot.coordinator.records.ledger import FOOTPRINT
 from cw_snapshot.coordinator.state import make_private, write_json
 from cw_snapshot.snapshot.move.parked import Parked
@@ -72,6 +73,7 @@ def test_plans_and_remains(pair, engine):
     (aside := engine.folder / "door.cw-arriving").mkdir()
     left = Parked("an earlier boot", 1, 0, (), sockets=(str(engine.folder / "door"),))
     write_json(make_private(pair.lab.folder / "nodes/n2/trees/0/jobs/job") / FOOTPRINT, left.to_json())
+    assert tree_store(pair.lab.folder / "nodes/n2", 0).index.add_missing(["job"])
     eventually("the agent has cleaned up", lambda: not aside.exists(), 60)
 
     jobs = ClusterJobs(Path(engine.environment["CW_SNAPSHOT_STATE_DIR"]))

@@ -1,0 +1,28 @@
+"""What a node's kernel says when its agent says nothing."""
+
+from __future__ import annotations
+
+import socket
+from enum import Enum
+
+from cw_snapshot.coordinator.protocol import deadlines
+
+
+class Sign(Enum):
+    """The values are for evidence."""
+
+    LISTENS = "it is up, and its agent is slow or stopped"
+    REFUSES = "it is up without an agent, and jobs outlive their agent"
+    NONE = "it has been unreachable only for a short time"
+
+
+def probe(address: str) -> Sign:
+    """Connect to an agent's HOST:PORT. The kernel answers that however busy the agent is."""
+    host, _, port = address.rpartition(":")
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), deadlines.PROBE.total_seconds()).close()
+    except ConnectionRefusedError:
+        return Sign.REFUSES
+    except (OSError, ValueError):
+        return Sign.NONE
+    return Sign.LISTENS

@@ -1,0 +1,100 @@
+"""Finding the jobs that releases without an index have started: before an upgrade, during one, or after a
+rollback."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import lru_cache
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.index.entries import RECENT, Index
+from cw_snapshot.coordinator.state import NoStateDirError
+from cw_snapshot.snapshot.kernel import procfs
+
+_PROCESSES_SECONDS = 30
+"""How long a process that stays, such as an agent, relies on one search of /proc."""
+_SLACK_NANOSECONDS = 2 * 10**9
+"""The times of files are coarse."""
+_searching = threading.Lock()
+"""An agent's threads share one search of all records."""
+
+
+def search(
+    index: Index, stamp: int, written: Callable[[], Mapping[str, int]], is_over: Callable[[str], bool]
+) -> set[str]:
+    """Give entries to the jobs that may run, and mark the index complete. A killed search is repeated.
+
+    :param written: the jobs to examine, and when each one's record was written.
+    :return: those that may run. They have no entries if the state directory is full or read-only.
+    """
+    before = index.stamp
+    with _searching:
+        if index.stamp != before:
+            return set(index.entries())
+        times = written()
+        found = {job for job in times if not is_over(job)}
+        if index.add_missing(found):
+            with suppress(OSError, NoStateDirError):
+                index.complete(stamp)
+                index.note_ended(sorted(times.keys() - found, key=times.__getitem__)[-RECENT:])
+        return found
+
+
+def changed(folder: Path, suffix: str = "", since: int | None = None) -> dict[str, int]:
+    """The names in a folder that end in `suffix`, without it, and when each was last changed."""
+    found = {}
+    with os.scandir(folder) as entries:
+        for entry in entries:
+            if entry.name.endswith(suffix):
+                with suppress(FileNotFoundError):
+                    at = entry.stat().st_ctime_ns
+                    if since is None or at >= since - _SLACK_NANOSECONDS:
+                        found[entry.name.removesuffix(suffix)] = at
+    return found
+
+
+def modified(folder: Path) -> int | None:
+    try:
+        return folder.stat().st_mtime_ns
+    except FileNotFoundError:
+        return None
+
+
+@contextmanager
+def own_change(index: Index, folder: Path) -> Iterator[None]:
+    """Keep a change of ours to a folder of records from looking like an older release's."""
+    was_current = (stamp := index.stamp) is not None and stamp == modified(folder)
+    yield
+    if was_current and (now := modified(folder)) and now != stamp:
+        with suppress(OSError):  # that costs one search
+            index.complete(now)
+
+
+def seen_running(jobs: Path) -> set[str]:
+    """Jobs of a folder of records that have a cw-init or a container. Anybody can imitate a cw-init, so this
+    only says which records to read."""
+    found = set(_inits(int(time.monotonic() / _PROCESSES_SECONDS)).get(os.path.realpath(jobs), ()))
+    state_dir = jobs.parents[2] if jobs.parent.parent.name == "trees" else jobs.parent
+    for link in (state_dir / "standbys" / procfs.boot_id()).glob("*.job"):  # see `Standbys.bind`
+        with suppress(OSError):
+            found.add(os.readlink(link))
+    return found
+
+
+@lru_cache(maxsize=1)
+def _inits(_period: int) -> dict[str, set[str]]:
+    """The job of every cw-init in sight, by its folder of records."""
+    found: dict[str, set[str]] = {}
+    for pid in filter(str.isdigit, os.listdir(procfs.PROC)):
+        # The name first: reading a command line waits for the process's memory.
+        with suppress(OSError), open(f"{procfs.PROC}/{pid}/comm", "rb", buffering=0) as name:  # noqa: PTH123
+            if name.read(16) == b"cw-init\n":
+                words = os.fsdecode((procfs.PROC / pid / "cmdline").read_bytes()).split("\0")
+                if status := next((word for word in words if word.startswith("--status=")), None):
+                    job = Path(status.removeprefix("--status=")).parent.parent
+                    found.setdefault(str(job.parent), set()).add(job.name)
+    return found

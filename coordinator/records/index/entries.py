@@ -1,0 +1,127 @@
+"""The jobs of one folder of records that may run, and the last ones that have ended.
+
+Invariant: a record that says that its job runs has an entry. Each write of a record makes a new entry first,
+and locks it until the record is in place. An entry goes only if it was seen unlocked, and the job was
+found ended after that. So nobody waits for anybody, and a kill leaves at worst a surplus entry.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.presence import is_held
+from cw_snapshot.coordinator.state import NoStateDirError, make_private, sync_folder
+
+RECENT = 200
+"""At least so many ended jobs are remembered for the page and for completion; at most twice as many."""
+
+
+class Index:
+    """Empty files `JOB@RANDOM`. Safe for any number of processes.
+
+    :param kind: the name of the folder of records.
+    :param durable: its jobs outlive a crash of this machine, so its entries must.
+    """
+
+    def __init__(self, state_dir: Path, kind: str, *, durable: bool = False) -> None:
+        self._folder = state_dir / "running" / kind
+        self._durable = durable
+
+    def entries(self) -> dict[str, list[str]]:
+        """By job."""
+        found: dict[str, list[str]] = {}
+        for name in _names(self._folder):
+            if not name.startswith("."):
+                found.setdefault(name.partition("@")[0], []).append(name)
+        return found
+
+    @contextmanager
+    def adding(self, job: str) -> Iterator[None]:
+        """Around the write of a job's record."""
+        with self._file(f"{job}@{os.urandom(8).hex()}"):
+            if self._durable:
+                sync_folder(self._folder)
+            yield
+
+    def add_missing(self, jobs: Iterable[str]) -> bool:
+        """For jobs whose records are in place. False if the state directory is full or read-only."""
+        try:
+            for job in set(jobs) - self.entries().keys():
+                with self.adding(job):
+                    pass
+        except (OSError, NoStateDirError):
+            return False
+        return True
+
+    def drop(self, job: str, entries: Iterable[str], is_over: Callable[[], bool]) -> bool:
+        """Remove entries of a job that seems to have ended, as far as the file system allows.
+
+        :param is_over: must read the record anew. Its answer is returned.
+        """
+        settled = [name for name in entries if is_held(self._folder / name) is False]
+        if not is_over():
+            return False
+        with suppress(OSError):
+            for name in settled:
+                (self._folder / name).unlink(missing_ok=True)
+            self.note_ended([job])
+        return True
+
+    def note_ended(self, jobs: Iterable[str]) -> None:
+        """:param jobs: the oldest first."""
+        ended = self._folder / ".ended"
+        ended.mkdir(mode=0o700, exist_ok=True)
+        for job in jobs:
+            (ended / job).touch(0o600)
+        if len(names := _names(ended)) > 2 * RECENT:
+            for name in sorted(names, key=lambda name: (ended / name).stat().st_mtime_ns)[:-RECENT]:
+                (ended / name).unlink(missing_ok=True)
+
+    def recent(self) -> set[str]:
+        """The jobs that may run, and those that ended last. Some may have been removed."""
+        return {*self.entries(), *_names(self._folder / ".ended")}
+
+    @property
+    def stamp(self) -> int | None:
+        """What :meth:`complete` was given; None if the records have never been searched."""
+        try:
+            return (self._folder / ".complete").stat().st_mtime_ns
+        except OSError:
+            return None
+
+    def complete(self, stamp: int = 0) -> None:
+        """Note that every job which may run has an entry.
+
+        :param stamp: a file's time, in nanoseconds.
+        """
+        with self._file(".complete", stamp):
+            pass
+
+    @contextmanager
+    def _file(self, name: str, stamp: int = 0) -> Iterator[None]:
+        """Create an empty file that is locked before it has its name."""
+        if not self._folder.is_dir():
+            for folder in (self._folder.parent, self._folder):
+                sync_folder(make_private(folder).parent)
+        draft = self._folder / f".{os.urandom(8).hex()}.tmp"
+        fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX)
+            if stamp:
+                os.utime(fd, ns=(stamp, stamp))
+            draft.replace(self._folder / name)
+            yield
+        finally:
+            os.close(fd)
+            draft.unlink(missing_ok=True)
+
+
+def _names(folder: Path) -> list[str]:
+    try:
+        return os.listdir(folder)
+    except FileNotFoundError:
+        return []
