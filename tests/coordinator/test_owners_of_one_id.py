@@ -10,7 +10,7 @@ from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.inspect import remote_facts
@@ -124,6 +124,8 @@ def test_ids_that_a_users_container_may_claim(runtime: str, allowed: str, refuse
 
 
 @given(st.text("abc-", min_size=1, max_size=62), st.text("abc.-", min_size=1, max_size=253))
+@example("a" * 62, "llama")
+@example("team", "a" * 253)
 def test_composed_ids_fit_and_differ(namespace: str, pod: str) -> None:
     name = f"n{namespace}.{pod}"
     job = check_identity("job id", fitted(name))
