@@ -29,6 +29,7 @@ from cw_snapshot.cli.user_rules import OnlyForRootError, Request, check
 from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.node import confines, local_socket
 from cw_snapshot.coordinator.records import audit, requester
+from cw_snapshot.coordinator.records.job_names import prefixes
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.coordinator.shares import connections
 from cw_snapshot.errors import CwError, ExitCode, LimitError, SystemFailedError, UsageError
@@ -78,9 +79,7 @@ def _receive(connection: socket.socket) -> Request:
 def _admit(peer: local_socket.Peer, request: Request, settings: Settings) -> None:
     """Check a request, and make this process ready to run it."""
     confines.refuse_strangers(peer)
-    # With a dot in it, one user's name could begin with another's.
-    names = [name for name in [requester.who()["user"]] if re.fullmatch(r"[A-Za-z][\w-]*", name, re.ASCII)]
-    values = check(command_line.main, request.words, [*names, str(peer.uid)], nodes=settings.user_nodes)
+    values = check(command_line.main, request.words, prefixes(peer.uid), nodes=settings.user_nodes)
     connections.claim(user_limits.kind_of(request.words[0], values))
     for name in ("CW_SNAPSHOT_REPOSITORY", "CW_SNAPSHOT_STATE_DIR", "CW_SNAPSHOT_CLUSTER"):
         if (value := request.environment.get(name)) and value.rstrip("/") != os.environ.get(name, "").rstrip(
