@@ -108,8 +108,9 @@ class Notice:
                 return take()
             except CwError as error:
                 busy = isinstance(error, BusyError)
+                full = error.code == "limit"  # an agent has no room for the take yet
                 helps = busy or (
-                    error.exit_code in _MAY_PASS
+                    (full or error.exit_code in _MAY_PASS)
                     and error.code not in ("job-ended", "not-ended")
                     and not signal_behind(error)
                 )

@@ -142,3 +142,14 @@ def test_the_runner_takes_a_job_once_for_a_notice(tmp_path: Path) -> None:
         await world.until(lambda: len(world.begun) == 2)
 
     world.run(test)
+
+
+@pytest.mark.parametrize("answer", [403, b"[]"])
+def test_a_pod_that_cannot_be_read_hides_no_others_eviction(
+    api: Api, answers: dict[str, Any], answer: Any
+) -> None:
+    odd, told = replace(JOB, id="odd.llama", namespace="odd"), list[str]()
+    answers |= {PATH.replace("nlp", "odd"): answer, PATH: pod()}
+    answers[PATH]["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
+    assert PodFacts(lambda: api).add_to([odd, JOB], told.append)[1].notices == {"on_eviction"}
+    assert ["/odd/" in line for line in told] == [True]

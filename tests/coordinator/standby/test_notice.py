@@ -8,11 +8,15 @@ import socket
 import subprocess
 import time
 from contextlib import contextmanager
+from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from cw_snapshot.coordinator.standby import peers, saving
 from cw_snapshot.coordinator.standby.request import MESSAGE, parse
+from cw_snapshot.errors import LimitError
 from cw_snapshot.snapshot.native import program
 from tests.engine import eventually
 
@@ -98,3 +102,23 @@ def test_the_job_gets_the_signal_when_the_grace_is_over(agent, capfd):
         process.terminate()
         assert process.wait(60) == 128 + signal.SIGTERM
     assert "could not be saved within --grace" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("tree", [0, 1])
+def test_the_agent_tries_again_while_another_is_full_or_away(monkeypatch, tree):
+    full = LimitError("operations", "1", "2", "wait.")
+    answers, sent = [True, False, full] if tree else [True, full], []
+
+    def ask(_):
+        if (answer := answers.pop()) is full:
+            raise full
+        return answer
+
+    monkeypatch.setattr(peers, "pass_notice", ask)
+    monkeypatch.setattr(saving, "_take", ask)
+    monkeypatch.setattr(saving, "_runs", lambda _: bool(answers))
+    monkeypatch.setattr(saving, "send", lambda _, word: sent.append(word))
+    monkeypatch.setattr(time, "sleep", lambda _: None)
+    request = SimpleNamespace(tree=tree, grace=timedelta(hours=1), number=0)
+    saving.save(SimpleNamespace(request=request, tell=print, connection=None))
+    assert (answers, sent) == ([], ["done"])
