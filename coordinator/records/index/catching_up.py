@@ -95,6 +95,7 @@ def _inits(_period: int) -> dict[str, set[str]]:
             if name.read(16) == b"cw-init\n":
                 words = os.fsdecode((procfs.PROC / pid / "cmdline").read_bytes()).split("\0")
                 if status := next((word for word in words if word.startswith("--status=")), None):
-                    job = Path(status.removeprefix("--status=")).parent.parent
+                    # cw-init cuts the file's name off in place, so the folder may be all that is left.
+                    job = Path(status.removeprefix("--status=").removesuffix("status.json")).parent
                     found.setdefault(str(job.parent), set()).add(job.name)
     return found
