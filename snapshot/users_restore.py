@@ -14,6 +14,7 @@ import struct
 from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -66,6 +67,8 @@ class _UsersRestore(NodeRestore):
         return self.uid
 
     def _describe(self, metadata: Mapping[str, Any]) -> None:
+        if who := self._access.who:  # after `sg`, the command may have a group that the account lacks
+            self._access.who = replace(who, groups=tuple({*who.groups, *self.groups}))
         super()._describe(metadata)  # no setting lets a user have root open the kernel's files
         self._kernel = RestoredKernelFiles(metadata, self._landing.root, self.uid, trust=False)
 

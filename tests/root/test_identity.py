@@ -23,14 +23,16 @@ OWN = ("capabilities", "keyring", "keyring_owner", "keys")
 """Not as the caller's."""
 
 
-def test_a_job_is_like_its_caller_and_unlike_the_agent(engine: Engine) -> None:
+def test_a_job_is_like_its_caller_and_unlike_the_agent(engine: Engine, lasting: Path) -> None:
+    os.chown(lasting, 1, 7000)
+    lasting.chmod(0o750)
     users = Users(engine, around=("setpriv", "--inh-caps=+net_raw", "--", *with_odd_values("agent")))
     # As after `sg`, in more groups than Python's getsockopt returns, and in none by the account.
     ids = {"--regid=65534": "--regid=7000", "--clear-groups": f"--groups={str([*range(7001, 7301)])[1:-1]}"}
     caller = [*with_odd_values("caller"), *(ids.get(w, w).replace(" ", "") for w in becoming("nobody"))]
 
     def ask(*words: str | Path) -> bytes:
-        return subprocess.check_output([*caller, *words], env=engine.environment, cwd="/usr", stdin=-3)
+        return subprocess.check_output([*caller, *words], env=engine.environment, cwd=lasting, stdin=-3)
 
     def seen() -> Any:
         return json.loads(engine.wait_lines(JOB, 3)[-2])
@@ -56,7 +58,15 @@ def test_a_job_is_like_its_caller_and_unlike_the_agent(engine: Engine) -> None:
     lines = [(line["event"], line["action"], line["who"]["user"]) for line in trail(engine.state)[-3:]]
     assert lines == [("begin", "reveal", "nobody"), ("end", "reveal", "nobody"), ("denied", "show", "daemon")]
     refused = users.run("restore", f"latest:{JOB}")
-    assert refused.code == 9 and "group 7" in refused.err
+    assert refused.code and f"{lasting}" in refused.err, "only the group may enter it"
+    fewer = [word.replace(",7300", "") for word in caller]
+    again = subprocess.run(
+        [*fewer, COMMAND, "restore", f"latest:{JOB}"],
+        env=engine.environment,
+        stderr=subprocess.PIPE,
+        check=False,
+    )
+    assert again.returncode == 9 and b"group 7300" in again.stderr
     ask(COMMAND, "restore", f"latest:{JOB}")
     restored = seen()
     assert restored["keyring"] != started["keyring"]
