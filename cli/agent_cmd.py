@@ -40,6 +40,8 @@ def agent_command(
     cw-snapshot-coordinator. With --user-socket or --standby-dir, it can do without the network: leave out
     --node, --listen, --authority, --certificate and --key. It prints `ready` once it is listening.
     """
+    from cw_snapshot.coordinator.records.removal import expire_in_background
+
     network = {"node": node, "listen": listen, "authority": authority, "certificate": certificate, "key": key}
     missing = [f"--{name}" for name, value in network.items() if not value]
     if missing and (len(missing) < len(network) or not (user_socket or standby_dir)):
@@ -70,6 +72,7 @@ def agent_command(
             from cw_snapshot.coordinator.standby.service import offer
 
             offer(standby_dir, context.settings, node)
+        expire_in_background(context.settings)
         click.echo("ready")
         ended.wait()
     finally:

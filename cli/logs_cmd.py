@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import codecs
+import json
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -12,7 +14,7 @@ from functools import cache, partial
 import click
 
 from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.cli.streams import nobody_reads
+from cw_snapshot.cli.streams import Output, nobody_reads
 from cw_snapshot.coordinator.lead.placement import member_names
 from cw_snapshot.coordinator.node.logs import (
     LogBlock,
@@ -112,7 +114,7 @@ def _print(
     context: Context, job: str, reads: Mapping[str, ReadLog], *, following: bool, tail: int | None
 ) -> None:
     if context.json:
-        _emit(context, job, reads, tail)
+        _emit(job, reads, tail)
         return
     prefixer = Prefixer(reads) if len(reads) > 1 else None
 
@@ -143,15 +145,29 @@ def _print(
         raise failed[0]
 
 
-def _emit(context: Context, job: str, reads: Mapping[str, ReadLog], tail: int | None) -> None:
-    trees = []
-    for name, read in reads.items():
-        blocks = list(read_to_present_end(read, tail))
-        output = b"".join(block.data for block in blocks).decode(errors="replace")
-        trees.append({"node": name, "path": blocks[0].path, "output": output})
-    if "" in reads:
-        context.answer(
-            "logs", {"job": job, "path": trees[0]["path"], "output": trees[0]["output"]}, lambda: None
-        )
-    else:
-        context.answer("logs", {"job": job, "trees": trees}, lambda: None)
+def _emit(job: str, reads: Mapping[str, ReadLog], tail: int | None) -> None:
+    """Print the document block by block: a log may be larger than our memory."""
+    paths = {name: read(0, 0).path for name, read in reads.items()}  # an error now is the only document
+    write, begun = sys.stdout.write, False
+    write(f'{{"schema": "cw-snapshot/logs/1", "job": {json.dumps(job)}, ')
+    write("" if "" in reads else '"trees": [')
+    try:
+        for name, read in reads.items():
+            write(f'{"}, " if begun else ""}{{"node": {json.dumps(name)}, ' if name else "")
+            begun = True
+            write(f'"path": {json.dumps(paths[name])}, "output": "')
+            try:
+                blocks = (block.data for block in read_to_present_end(read, tail))
+                for text in codecs.iterdecode(blocks, "utf-8", "replace"):
+                    write(json.dumps(text)[1:-1])
+                    if nobody_reads():
+                        return
+            finally:
+                write('"')
+    except CwError as error:
+        write(f', "cut_short": {json.dumps(error.message)}')
+        if (output := click.get_current_context().find_object(Output)) is not None:
+            output.as_json = False  # no second document
+        raise
+    finally:
+        write("}\n" if "" in reads else "}]}\n")

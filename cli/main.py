@@ -36,7 +36,7 @@ COMMANDS = {
     "show": "show what is in a snapshot",
     "verify": "check that a snapshot can be read back",
     "drill": "test that a snapshot restores its job",
-    "rm": "delete snapshots",
+    "rm": "delete snapshots, or ended jobs and their logs",
     "pin": "protect snapshots from deletion",
     "unpin": "let rules and `rm` delete snapshots again",
     "repo": "create and maintain repositories",

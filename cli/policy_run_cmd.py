@@ -67,6 +67,7 @@ def run_command(
     from cw_snapshot.coordinator.policy.runner import Runner, Surroundings, only_runner
     from cw_snapshot.coordinator.policy.settings import settings_of
     from cw_snapshot.coordinator.policy.work import RealWork
+    from cw_snapshot.coordinator.records.removal import expire_in_background
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.store()
@@ -99,6 +100,7 @@ def run_command(
 
     with only_runner(settings.state_dir), ExitStack() as stack:
         recover_dead_operations()  # the last runner's takes and guards may have been killed with it
+        expire_in_background(settings)
         if metrics is not None or page is not None:
             server = stack.enter_context(closing(Server(page, metrics, context.config)))
             numbers.publish = server.publish

@@ -1,6 +1,8 @@
-"""`cw-snapshot rm`: delete snapshots."""
+"""`cw-snapshot rm`: delete snapshots, or remove ended jobs."""
 
 from __future__ import annotations
+
+from contextlib import suppress
 
 import click
 
@@ -15,24 +17,44 @@ from cw_snapshot.storage.errors import SnapshotPinnedError
     ExitCode.NOT_FOUND,
     ExitCode.INTEGRITY,
     ExitCode.UNREACHABLE,
-    meanings={ExitCode.REFUSED: "a snapshot is pinned; none was deleted"},
+    meanings={ExitCode.REFUSED: "a snapshot is pinned, or a job runs; none was deleted"},
 )
 @settings_options("repository")
 @click.option("--force", is_flag=True, help="Also delete pinned snapshots.")
-@click.argument("snapshots", nargs=-1, required=True, metavar="SNAP...")
-def rm_command(context: Context, force: bool, snapshots: tuple[str, ...]) -> None:
+@click.option(
+    "--job", "jobs", multiple=True, metavar="JOB", help="Instead, remove this ended job; may be repeated."
+)
+@click.argument("snapshots", nargs=-1, metavar="SNAP...")
+def rm_command(context: Context, force: bool, jobs: tuple[str, ...], snapshots: tuple[str, ...]) -> None:
     """Delete snapshots. SNAP is an id, a unique prefix of one, a name, or latest:JOB.
 
     All names are resolved before anything is deleted. The data stays in the repository until `repo prune`
     frees it.
+
+    With --job, delete the record and the logs of a job that has ended, on all its nodes, and free its id. Its
+    snapshots stay.
     """
+    if bool(jobs) == bool(snapshots) or (jobs and force):
+        raise UsageError(what="give either snapshots, with --force if needed, or --job JOB")
+    if jobs:
+        from cw_snapshot.cli.rm_jobs import remove_jobs
+
+        remove_jobs(context, jobs)
+        return
     from cw_snapshot.coordinator.lead.drafts import Drafts
     from cw_snapshot.storage.pins import list_pins, unpin
 
     repository = context.repository()
     names: list[str] = []
     drafts = Drafts(context.settings)
-    found = {token: drafts.find(repository, token) for token in snapshots}
+    found = {}
+    for token in snapshots:
+        try:
+            found[token] = drafts.find(repository, token)
+        except CwError as error:
+            if error.exit_code is ExitCode.NOT_FOUND and _is_job(context, token):
+                error.evidence.append(f"{token} is a job: `rm --job {token}` removes it and its logs")
+            raise
     for token, ref in found.items():
         if token.startswith("latest:") and (last := repository.history_for(token)[-1]) != ref:
             raise UsageError(
@@ -53,3 +75,9 @@ def rm_command(context: Context, force: bool, snapshots: tuple[str, ...]) -> Non
             raise
         names.append(f"{ref.job}/{ref.snapshot}")
     context.emit("rm", {"deleted": names}, lambda: click.echo("\n".join(f"deleted {n}" for n in names)))
+
+
+def _is_job(context: Context, name: str) -> bool:
+    with suppress(CwError):
+        return bool(context.store().knows(name) or context.store().cluster.find(name))
+    return False

@@ -206,6 +206,8 @@ class Settings:
     """How many of the newest operation records to keep."""
     keep_operations_for: timedelta = timedelta(days=180)
     """Older records of operations are deleted."""
+    keep_ended_jobs_for: timedelta | None = None
+    """An agent or policy runner removes jobs that ended earlier, with their logs; None for never."""
     criu_log_level: int = LOG_LEVEL
     """0 to 4; 4 logs every step and makes pauses longer."""
     pass_env: tuple[str, ...] = ()
@@ -298,6 +300,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "strict_start": _parse_switch,
     "keep_operations": partial(_parse_number, _MOST_KEPT),
     "keep_operations_for": parse_duration,
+    "keep_ended_jobs_for": parse_age,
     "criu_log_level": _parse_log_level,
     "pass_env": parse_variables,
     "socket": _absolute,

@@ -50,7 +50,8 @@ class NotPermittedError(CwError):
 class NoStateDirError(CwError):
     """The state directory {path} can't be used: {why}.
 
-    Fix: free space or repair the directory, or choose another with --state-dir or CW_SNAPSHOT_STATE_DIR.
+    Fix: if it is full, `cw-snapshot rm --job JOB` deletes the logs of an ended job. Otherwise root must free
+    space, repair the directory, or choose another with --state-dir or CW_SNAPSHOT_STATE_DIR.
     """
 
     exit_code = ExitCode.USAGE
@@ -187,6 +188,8 @@ def exclusive(path: Path, job: str) -> Iterator[None]:
             _lock(fd)
         except BlockingIOError as error:
             raise BusyError(job=job, evidence=_holder(fd)) from error
+        if not os.fstat(fd).st_nlink:  # `rm --job` had it, and the next command locks a new file
+            raise BusyError(job=job)
         yield
     finally:
         os.close(fd)

@@ -29,7 +29,7 @@ set_target_properties(cw_outside cw_inside PROPERTIES PREFIX "")
 install(TARGETS cw_outside LIBRARY DESTINATION cw_snapshot/native)
 install(TARGETS cw_inside LIBRARY DESTINATION cw_snapshot/native/criu-inside)
 
-add_executable(cw-init init.c init_container.c init_identity.c fresh_proc.c init_options.c io_uring_filter.c others.c safe_open.c tasks.c)
+add_executable(cw-init init.c init_container.c init_identity.c init_log.c fresh_proc.c init_options.c io_uring_filter.c others.c safe_open.c tasks.c)
 
 # Part of the job and of its snapshots: it must not depend on this machine's libc.
 add_executable(cw-ranks ranks.c)

@@ -15,6 +15,8 @@
  * example. With --until PID it kills the job when that process exits. We are detached, so a scheduler that
  * kills its own descendants or process group would miss us.
  *
+ * The job's output comes to us through a pipe, and we write its log: see init_log.h.
+ *
  * With --mounts it restores into a container: see init_container.h.
  *
  * Written to the ready descriptor, one line each:
@@ -25,6 +27,7 @@
 #define _GNU_SOURCE
 #include "init_container.h"
 #include "init_identity.h"
+#include "init_log.h"
 #include "init_options.h"
 #include "io_uring_filter.h"
 #include "others.h"
@@ -86,25 +89,16 @@ static int reserve_pids(int last_pid)
 }
 
 /* stdin, stdout and stderr of the command, opened here because criu refuses descriptors of another mount
- * namespace ("Can't lookup mount"). O_APPEND: after a restore the log continues after what was written since
- * the snapshot. */
-static int open_stdio(const struct options *o)
+ * namespace ("Can't lookup mount"). `output` is the pipe to the log, or -1. */
+static int open_stdio(const struct options *o, int output)
 {
-	const char *path[3] = { "/dev/null", o->output ? o->output : "/dev/null",
-				o->errors ? o->errors : o->output ? o->output : "/dev/null" };
+	int input = o->input ? cw_open_again(0, o->input) : open("/dev/null", O_RDONLY);
 
-	for (int fd = 0; fd < 3; fd++) {
-		int same = fd == 2 && !strcmp(path[1], path[2]);
-		int got = same	   ? dup(1) :
-			  fd	   ? cw_open_log(path[fd]) :
-			  o->input ? cw_open_again(0, o->input) :
-				     open(path[fd], O_RDONLY);
-		if (got < 0 || (got != fd && (dup2(got, fd) < 0 || close(got))))
-			return -1;
-		if (fd && o->set_user && !same && path[fd] != path[0] && fchown(fd, o->uid, o->gid))
-			return -1;
-	}
-	return 0;
+	if (input < 0 || (input && (dup2(input, 0) < 0 || close(input))))
+		return -1;
+	if (output < 0)
+		output = open("/dev/null", O_WRONLY | O_CLOEXEC);
+	return dup2(output, 1) < 0 || dup2(output, 2) < 0 ? -1 : 0;
 }
 
 /* For criu's inherit_fd: descriptors 100 to 102, because criu itself needs 0 to 2 free of
@@ -129,14 +123,14 @@ static void unwrap_environment(void)
 			*variable += sizeof(prefix) - 1;
 }
 
-static _Noreturn void become_command(const struct options *o, int report)
+static _Noreturn void become_command(const struct options *o, int output, int report)
 {
 	sigset_t none;
 	const char *what = "exec";
 
 	sigemptyset(&none);
 	sigprocmask(SIG_SETMASK, &none, NULL);
-	if (open_stdio(o) && (what = "stdin or log"))
+	if (open_stdio(o, output) && (what = "stdin or log"))
 		goto failed;
 	for (int fd = 0; fd < 3; fd++)
 		if (o->stdio[fd] >= 0 && dup2(o->stdio[fd], fd) < 0 && (what = "stdio"))
@@ -179,6 +173,10 @@ static pid_t start_command(const struct options *o)
 	struct { int error; char what[16]; } message;
 	int report[2];
 
+	/* A container has a log of its own. */
+	int output = -1;
+	if (o->output && o->stdio[1] < 0 && (output = cw_log_open(o)) < 0)
+		give_up(o, "stdin or log");
 	if (pipe2(report, O_CLOEXEC))
 		give_up(o, "pipe");
 	pid_t pid = fork();
@@ -188,9 +186,11 @@ static pid_t start_command(const struct options *o)
 		if (o->ready >= 0)
 			close(o->ready);
 		close(report[0]);
-		become_command(o, report[1]);
+		become_command(o, output, report[1]);
 	}
 	close(report[1]);
+	if (output >= 0)
+		close(output);
 	ssize_t n = read(report[0], &message, sizeof(message));
 	close(report[0]);
 	if (n == (ssize_t)sizeof(message)) {
@@ -240,11 +240,12 @@ static int signal_root(pid_t root, int signo)
 /* Reap until the job root exits; returns its wait status. */
 static int tend(const struct options *o, pid_t command, int signals)
 {
-	enum { SIGNALS, UNTIL, PLACEHOLDER, TETHER, SOURCES };
+	enum { SIGNALS, UNTIL, PLACEHOLDER, TETHER, OUTPUT, SOURCES };
 	struct pollfd wait[SOURCES] = { { .fd = signals, .events = POLLIN },
 					{ .fd = o->until, .events = POLLIN },
 					{ .fd = o->placeholder, .events = POLLIN },
-					{ .fd = o->tether, .events = POLLIN | POLLRDHUP } };
+					{ .fd = o->tether, .events = POLLIN | POLLRDHUP },
+					{ .fd = 0, .events = POLLIN } };
 	pid_t root = o->restore ? o->root : command;
 
 	for (;;) {
@@ -262,6 +263,8 @@ static int tend(const struct options *o, pid_t command, int signals)
 		}
 		if (poll(wait, SOURCES, -1) < 0)
 			continue;
+		if (wait[OUTPUT].revents && !cw_log_copy(o))
+			wait[OUTPUT].fd = -1;
 		int asked = wait[TETHER].revents ? cw_tether_read(o, wait[TETHER].revents & ~POLLIN) : 0;
 		if (asked > 0)
 			signal_root(root, asked);
@@ -276,12 +279,13 @@ static int tend(const struct options *o, pid_t command, int signals)
 	}
 }
 
-/* Log files, the ready pipe and criu's socket belong to the command. If we held them open, their readers
- * would not see it exit. */
+/* The ready pipe and criu's socket belong to the command. If we held them open, their readers would not see it
+ * exit. */
 static void close_inherited(const struct options *o, int null)
 {
 	for (int fd = 0; null >= 0 && fd < 3; fd++)
 		dup2(null, fd);
+	cw_log_settle();
 	const int kept[] = { o->status_dir, o->running, o->until, o->placeholder, o->tether };
 	int last = 2;
 	for (size_t i = 0; i < sizeof(kept) / sizeof(*kept); i++)
@@ -327,8 +331,11 @@ static _Noreturn void be_init(const struct options *o)
 		give_up(o, "the container's mounts");
 	tell(o, "started %d\n", command);
 	close_inherited(o, null);
-	report_end(o, tend(o, command, signalfd(-1, &watched, SFD_CLOEXEC)));
+	int status = tend(o, command, signalfd(-1, &watched, SFD_CLOEXEC));
+	cw_log_copy(o); /* whoever sees the status finds the root's last line */
+	report_end(o, status);
 	cw_end_others();
+	cw_log_copy(o);
 	_exit(0);
 }
 

@@ -84,13 +84,14 @@ struct options cw_init_options(int argc, char **argv)
 		{ "status", required_argument, NULL, 's' }, { "ready", required_argument, NULL, 'r' },
 		{ "allow-io-uring", no_argument, NULL, 'a' }, { "uid", required_argument, NULL, 'u' },
 		{ "gid", required_argument, NULL, 'g' }, { "groups", required_argument, NULL, 'G' },
-		{ "stdout", required_argument, NULL, 'o' }, { "stderr", required_argument, NULL, 'e' },
+		{ "stdout", required_argument, NULL, 'o' },
 		{ "last-pid", required_argument, NULL, 'l' }, { "root", required_argument, NULL, 'R' },
 		{ "until", required_argument, NULL, 'U' }, { "stdin", required_argument, NULL, 'i' },
 		{ "mounts", required_argument, NULL, 'm' }, { "join", required_argument, NULL, 'j' },
 		{ "stdio", required_argument, NULL, 'S' }, { "placeholder", required_argument, NULL, 'p' },
 		{ "tether", required_argument, NULL, 't' },
 		{ "inherit", required_argument, NULL, 'I' }, { "owner", required_argument, NULL, 'O' },
+		{ "reserve", required_argument, NULL, 'v' }, { "large-logs", required_argument, NULL, 'B' },
 		{ NULL, 0, NULL, 0 },
 	};
 	struct options o = { .status_dir = -1, .running = -1, .ready = -1, .until = -1,
@@ -109,7 +110,8 @@ struct options cw_init_options(int argc, char **argv)
 		case 'r': o.ready = (int)number(optarg, "--ready"); break;
 		case 'i': o.input = optarg; break;
 		case 'o': o.output = optarg; break;
-		case 'e': o.errors = optarg; break;
+		case 'v': o.reserve = number(optarg, "--reserve"); break;
+		case 'B': o.large_logs = optarg; break;
 		case 'a': o.allow_io_uring = 1; break;
 		case 'u': o.uid = (uid_t)number(optarg, "--uid"); o.set_user = 1; break;
 		case 'g': o.gid = (gid_t)number(optarg, "--gid"); break;

@@ -16,8 +16,9 @@ struct options {
 	const char *status_name;
 	int ready;
 	const char *input;  /* file that is open as our stdin: the command's, too */
-	const char *output; /* log file of the command's stdout, ... */
-	const char *errors; /* ... and of its stderr; the same path gives one file */
+	const char *output; /* log file of the command's stdout and stderr */
+	long reserve;       /* free bytes of the log's disk that are not for logs */
+	const char *large_logs; /* folder with links to each owner's large logs, or NULL */
 	int allow_io_uring;
 	int set_user;
 	uid_t uid;

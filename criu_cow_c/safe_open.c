@@ -22,7 +22,7 @@ int cw_open_linkless(const char *path, int flags)
 
 int cw_open_log(const char *path)
 {
-	int fd = cw_open_linkless(path, O_WRONLY | O_CREAT | O_APPEND | O_NONBLOCK | O_NOCTTY);
+	int fd = cw_open_linkless(path, O_WRONLY | O_CREAT | O_APPEND | O_NONBLOCK | O_NOCTTY | O_CLOEXEC);
 
 	if (fd >= 0 && fcntl(fd, F_SETFL, O_APPEND)) {
 		close(fd);

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import inspect
 import re
 from collections.abc import Sequence
@@ -123,6 +124,11 @@ class SystemFailedError(CwError):
     def __init__(self, error: OSError) -> None:
         paths = [str(path) for path in (error.filename, error.filename2) if path is not None]
         super().__init__(why=error.strerror or str(error) or type(error).__name__, evidence=paths)
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            self.fix = (
+                "free space on that disk, or ask root to. In the state directory, "
+                "`cw-snapshot rm --job JOB` deletes the logs of an ended job."
+            )
 
 
 class NativePartsMissingError(CwError):

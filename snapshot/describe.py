@@ -24,6 +24,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.tree import Member, Tree
 from cw_snapshot.snapshot.kernel_files import groups, held
 from cw_snapshot.snapshot.memory.families import Family
+from cw_snapshot.snapshot.output import log_pipe
 
 SCHEMA = "cw-snapshot/tree/1"
 CONTAINER_SCHEMA = "cw-snapshot/tree/2"
@@ -87,10 +88,14 @@ class RootFacts:
     """In case it ends right after the pause."""
     given: tuple[str, ...] = ()
     """The standard streams that root has opened for it."""
+    log: log_pipe.LogPipe | None = None
+    """:attr:`stdio` has its path in place of its pipe."""
 
 
 def root_facts(root: Member) -> RootFacts:
     stdio = {str(d.fd): d.target for d in procfs.descriptors(root.pid) if d.fd <= 2}
+    if log := log_pipe.of_root(root.pid):
+        stdio = {fd: log.path if target == log.pipe else target for fd, target in stdio.items()}
     stat = procfs.read_stat(root.pid)
     since_boot = stat.starttime / os.sysconf("SC_CLK_TCK")
     began = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + since_boot
@@ -101,7 +106,7 @@ def root_facts(root: Member) -> RootFacts:
     tmpdir = _variable(root.pid, "TMPDIR") or "/tmp"
     given = wanted.given_streams(stdio, _init_line(stat.ppid), _variable(stat.ppid, wanted.GIVEN_VARIABLE))
     cgroups = groups.of_processes([root.pid])
-    return RootFacts(stat.session != root.pid, stdio, began, uid, tmpdir, cgroups, tuple(given))
+    return RootFacts(stat.session != root.pid, stdio, began, uid, tmpdir, cgroups, tuple(given), log)
 
 
 def init_variables(metadata: Mapping[str, Any], given: Iterable[str]) -> dict[str, str]:

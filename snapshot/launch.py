@@ -29,6 +29,7 @@ from cw_snapshot.snapshot.native import (
     orphans_library,
     program,
 )
+from cw_snapshot.snapshot.output import room
 from cw_snapshot.snapshot.tuning.inherited import Inherited
 
 OFFERED_STDIO = 100
@@ -160,7 +161,7 @@ def launch_job(
     """Start a job's tree.
 
     :param folder: its working directory.
-    :param log: file of its stdout and stderr, opened for appending.
+    :param log: file to which cw-init appends its stdout and stderr.
     :param status: file that cw-init writes when the job has ended.
     :param stdin: the file that is our own stdin: the job opens it, too. With None the job has no input.
     :param until: the job is killed when the process with this pid exits.
@@ -285,7 +286,8 @@ def stopped_tree(launched: Launched, folder: Path, limit: timedelta) -> tree.Tre
 def _outputs(command: str, status: Path, log: Path) -> list[str]:
     """cw-init follows no symbolic link to what it writes, so the administrator's are resolved here."""
     try:
-        return [f"--status={_resolved(status)}", f"--stdout={_resolved(log)}"]
+        status, log = _resolved(status), _resolved(log)
+        return [f"--status={status}", f"--stdout={log}", *room.init_options(log, status)]
     except OSError as error:
         raise LaunchFailedError(command=command, why=str(error)) from error
 

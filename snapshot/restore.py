@@ -59,6 +59,7 @@ from cw_snapshot.snapshot.memory.staging import Staging
 from cw_snapshot.snapshot.network import listening
 from cw_snapshot.snapshot.network import lock as network_lock
 from cw_snapshot.snapshot.network.addresses import AddressMap, rewrite
+from cw_snapshot.snapshot.output import log_pipe
 from cw_snapshot.snapshot.phases import RestoreLimits
 from cw_snapshot.snapshot.placeholder import Placeholder
 from cw_snapshot.snapshot.restore_errors import RestoreRefusedError as RestoreRefusedError
@@ -134,6 +135,7 @@ class NodeRestore:
         self._work: WorkFolder | None = None
         self._limits = limits or RestoreLimits(timedelta(), timedelta())
         self._output = log
+        self._to_log: dict[str, int] = {}
         self._guard_log = guard_log
         self._log_level = log_level
         self._guard: Guard | None = None
@@ -266,6 +268,7 @@ class NodeRestore:
         with self._landing.network():
             _refuse(self._kernel.adapt(self.images, self.notes))
         own = self._status.parent
+        self._to_log = log_pipe.to_pipe(self.images, self._output) if self._landing.logs else {}
         self._files.prepare(self.images, pour, tag=tag, tree=self._number, own=own, notes=self.notes)
         skeleton.forget_death_signal(self.images)
         skeleton.come_back_stopped(self.images)
@@ -286,7 +289,8 @@ class NodeRestore:
         shell_job = self._metadata["shell_job"]
         options = restore_options(self._images_fd, shell_job=shell_job, log_level=self._log_level)
         layouts = skeleton.layouts(self.images)
-        for pipe, fd in pipes.items():
+        log_pipe.hand_over(self._output, self.owner)
+        for pipe, fd in (pipes | self._to_log).items():
             options.inherit_fd.add(key=pipe, fd=OFFERED_STDIO + fd)
         if self._staging:
             self._staging.seal(self.images, layouts)

@@ -29,6 +29,7 @@ from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.tree import Member, Tree
 from cw_snapshot.snapshot.libraries.restore import lacks_folder
 from cw_snapshot.snapshot.libraries.take import LibraryBytes, TakenLibraries
+from cw_snapshot.snapshot.output import log_pipe
 from cw_snapshot.snapshot.preflight import access_findings, restorability
 
 
@@ -100,6 +101,7 @@ class TakenFiles:
         """Right after the pause: the bytes to store, by stream name; see
         :func:`.files.evidence.soon_after`."""
         outputs = outputs_of(job.stdio)
+        self._add_log(images, job)
         with self._holding:
             self._evidence = file_evidence.soon_after(
                 self._evidence, self._root, outputs=outputs, began=job.began, goes_on=self._goes_on
@@ -142,6 +144,7 @@ class TakenFiles:
     ) -> dict[str, CarriedBytes]:
         """In the pause of a move, instead of :meth:`carry` and :meth:`complete`; see
         :func:`.files.evidence.since`."""
+        self._add_log(images, job)
         self._evidence = file_evidence.since(earlier, self._evidence, self._root)
         self.records = self._evidence.records
         self._find_places(images, job)
@@ -159,6 +162,10 @@ class TakenFiles:
         self._copies.close()
         if self._changes:
             self._changes.close()
+
+    def _add_log(self, images: Path, job: RootFacts) -> None:
+        if job.log:
+            self._evidence.records.extend(log_pipe.to_file(images, job.log))
 
     def _find_places(self, images: Path, job: RootFacts, pids: Collection[int] = ()) -> None:
         folders = TemporaryFolders(job.tmpdir, self._root, job.began, job.uid, self.is_own_folder)

@@ -235,7 +235,10 @@ class Agent:
     def ask(self, request: wire.Question) -> wire.Reply:
         if _user() is not None and request.topic not in topics.FOR_USERS:
             raise NotPermittedError()
-        answer = topics.answer(request.topic, self._node, self._settings, json.loads(request.json))
+        question = json.loads(request.json)
+        if request.topic == "remove":
+            question["who"] = CALLER.get({})
+        answer = topics.answer(request.topic, self._node, self._settings, question)
         return wire.Reply(json=json.dumps(answer))
 
     def forget_old_addresses(self) -> None:

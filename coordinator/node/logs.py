@@ -12,16 +12,20 @@ from typing import BinaryIO
 
 from cw_snapshot.coordinator.records.jobs import JobStore
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.output import cuts
 
 BLOCK = 1 << 20
 """Maximum block size in bytes."""
 _STEP = 1 << 16
+_TRIES = 3
+"""To read a block while cw-init does not cut the log."""
 
 
 class LogGoneError(CwError):
     """The log {path} of job {job} does not exist.
 
-    Fix: it was moved or deleted; while the job runs, /proc/PID/fd/1 of its processes is that file.
+    Fix: it was moved or deleted. While the job runs, /proc/PID/fd/1 of its cw-init is that file; a deleted
+    log begins anew with the job's next line.
     """
 
     exit_code = ExitCode.NOT_FOUND
@@ -54,15 +58,16 @@ def read_log(store: JobStore, job: str, offset: int, tail: int | None, reach: in
     path = Path(view.record.log)
     try:
         with path.open("rb") as file:
-            begin = offset if tail is None else tail_offset(file, tail, reach)
-            if begin > file.seek(0, os.SEEK_END):  # truncated, or begun again on another node
-                begin = 0
-            file.seek(begin)
-            data = file.read(BLOCK)
+            for _ in range(_TRIES):
+                cut, size = cuts.read(path), file.seek(0, os.SEEK_END)
+                begin = cut.position(offset, size) if tail is None else tail_offset(file, tail, reach)
+                data = os.pread(file.fileno(), BLOCK, begin)
+                if cuts.read(path) == cut:
+                    break
     except FileNotFoundError as error:
         raise LogGoneError(path=path, job=job) from error
     ended = not view.runs and len(data) < BLOCK
-    return LogBlock(data, begin + len(data), ended, str(path))
+    return LogBlock(data, cut.offset(begin + len(data), size), ended, str(path))
 
 
 def tail_offset(file: BinaryIO, lines: int, reach: int = 0) -> int:
@@ -155,6 +160,8 @@ class Prefixer:
     def lines(self, name: str, data: bytes) -> bytes:
         """The lines that `data` completes."""
         *whole, rest = (self._rest.pop(name, b"") + data).split(b"\n")
+        if len(rest) > BLOCK:  # a job that prints no newline must not fill our memory
+            whole, rest = [*whole, rest], b""
         self._rest[name] = rest
         return b"".join(self._before(name) + line + b"\n" for line in whole)
 

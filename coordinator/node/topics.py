@@ -18,15 +18,17 @@ _TOPICS: dict[str, str] = {
     "link-listen": "link_probe:listen",
     "link-measure": "link_probe:measure",
     "nics": "link_probe:nics",
+    "remove": "..records.removal:answer",
     "sockets": "socket_count:of_tree",
     "start": "start_check:answer",
     "trees": "census:trees",
     "waits": "waits:of_tree",
 }
-"""MODULE:FUNCTION in this package. It takes the node's name, its settings and the question, runs in one of
+"""MODULE:FUNCTION, from this package. It takes the node's name, its settings and the question, runs in one of
 the agent's threads, and documents its fields."""
-FOR_USERS = ("cache", "sockets")
-"""Asked for ordinary users too. As with the store, the command checks whose job it asks about."""
+FOR_USERS = ("cache", "remove", "sockets")
+"""Asked for ordinary users too. As with the store, the command checks whose job it asks about;
+`remove` checks again."""
 
 
 class UnknownTopicError(CwError):
@@ -42,4 +44,5 @@ def answer(topic: str, node: str, settings: Settings, question: Facts) -> Facts:
     if topic not in _TOPICS:
         raise UnknownTopicError(topic=topic)
     module, function = _TOPICS[topic].split(":")
-    return dict(getattr(import_module(f"{__package__}.{module}"), function)(node, settings, question))
+    found = import_module(module if module.startswith(".") else f".{module}", __package__)
+    return dict(getattr(found, function)(node, settings, question))

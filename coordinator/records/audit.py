@@ -14,6 +14,7 @@ import socket
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,7 @@ from cw_snapshot.coordinator.records.requester import origin, who
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel.trusted_paths import hold, is_foreign
+from cw_snapshot.snapshot.output import room
 
 if TYPE_CHECKING:
     from cw_snapshot.storage.commit import SnapshotRef
@@ -32,6 +34,7 @@ _AUTHPRIV_INFO = 10 << 3 | 6
 _SYSLOG_SECONDS = 0.2
 _LONGEST_TEXT = 256
 _LONGEST_LIST = 32
+_USERS = ("socket", "standby")
 _stuck: set[str] = set()
 """Sockets that made us wait in vain. They get no more time until they take a line."""
 
@@ -90,9 +93,11 @@ def _short(value: Any) -> Any:
 def _write(settings: Settings, event: str, fields: Mapping[str, Any]) -> None:
     now = datetime.now(UTC).isoformat(timespec="milliseconds")
     head = {"schema": "cw-snapshot/audit/1", "time": now, "event": event, "pid": os.getpid()}
-    line = json.dumps(_short({**head, "who": origin() | who(), **fields})).encode()
+    told = _short({**head, "who": origin() | who(), **fields})
+    line = json.dumps(told).encode()
     file = settings.audit_file or settings.state_dir / "audit.jsonl"
-    for put, where in ((_send, settings.audit_socket), (_append, str(file))):
+    append = partial(_append, denial=event == "denied", users=told["who"].get("via") in _USERS)
+    for put, where in ((_send, settings.audit_socket), (append, str(file))):
         try:
             if where:
                 put(where, line)
@@ -114,8 +119,12 @@ def _send(path: str, line: bytes, kind: int = socket.SOCK_DGRAM) -> None:
             _send(path, line, socket.SOCK_STREAM)
 
 
-def _append(path: str, line: bytes) -> None:
-    """Opens the file for each line, so that it can be rotated, and in a way that `chattr +a` allows."""
+def _append(path: str, line: bytes, *, denial: bool, users: bool) -> None:
+    """Opens the file for each line, so that it can be rotated, and in a way that `chattr +a` allows.
+
+    Anybody can cause lines without end. So denials get the room of one owner's logs, and what users do leaves
+    half of the records' reserve.
+    """
     flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
     with hold(Path(path).parent, make=0o700) as folder:
         fd = os.open(Path(path).name, flags, 0o600, dir_fd=folder.fd)
@@ -123,6 +132,10 @@ def _append(path: str, line: bytes) -> None:
         seen = os.fstat(fd)
         if is_foreign(seen) and seen.st_uid != folder.stat.st_uid:
             raise OSError(errno.EPERM, f"it belongs to uid {seen.st_uid}")
+        disk = os.fstatvfs(fd)
+        free, reserve = disk.f_bavail * disk.f_frsize, room.reserve(disk)
+        if reserve and ((denial and seen.st_size > (free - reserve) / 2) or (users and free < reserve / 2)):
+            raise OSError(errno.ENOSPC, "its disk is nearly full; rotate it, or free space")
         if seen.st_size and os.pread(fd, 1, seen.st_size - 1) != b"\n":  # a full disk tore the last line
             line = b"\n" + line
         if os.write(fd, line + b"\n") <= len(line):

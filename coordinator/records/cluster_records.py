@@ -207,6 +207,16 @@ class ClusterJobs:
         else:
             (self._folder / f"{job}.json").unlink(missing_ok=True)
 
+    def forget(self, job: str) -> None:
+        """Remove the record of a job that has ended, and its locks. Hold :meth:`alone`."""
+        for kind in ("move", "json", "returning", "lock"):
+            (self._folder / f"{check_identity('job id', job)}.{kind}").unlink(missing_ok=True)
+
+    def stopped_before(self, job: str, time: float) -> bool:
+        """Whether `stop` has ended it everywhere before a time, in seconds since 1970."""
+        record = self.find(job)
+        return bool(record and record.stopped and (self._folder / f"{job}.json").stat().st_mtime < time)
+
     def note_stop(self, job: ClusterJob) -> None:
         """Record that this incarnation has ended everywhere."""
         if self.find(job.id) == job:  # nobody has begun another meanwhile

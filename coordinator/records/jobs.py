@@ -279,7 +279,7 @@ class JobStore:
             write_json(self.folder(record.id) / "job.json", asdict(record))
 
     def forget(self, job: str) -> None:
-        """Remove the record of a job that never ran here."""
+        """Remove a job's record, but not its logs."""
         (self.folder(job) / "job.json").unlink(missing_ok=True)
 
 

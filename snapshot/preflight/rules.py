@@ -28,6 +28,7 @@ from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts as ProcessFac
 from cw_snapshot.snapshot.kernel.process_facts import gather as gather
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.output import log_pipe
 from cw_snapshot.snapshot.preflight import (
     container_findings,
     headroom,
@@ -82,7 +83,8 @@ def inspect(
     if findings:
         return findings  # nothing else can be asked of such a tree
     findings += descriptors.findings(facts)
-    findings += pipes.findings(facts, {tree.root.pid, container.init} if container else {tree.root.pid})
+    outer = container or log_pipe.of_root(tree.root.pid)
+    findings += pipes.findings(facts, {tree.root.pid, outer.init} if outer else {tree.root.pid})
     findings += [finding for one in facts for finding in _about_process(one, criu)]
     findings += surroundings.findings(tree, contained=container is not None)
     if container:

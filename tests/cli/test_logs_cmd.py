@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cw_snapshot.coordinator.records.jobs import JobRecord
+import pytest
+
+from cw_snapshot.cli import logs_cmd
+from cw_snapshot.coordinator.node.logs import BLOCK, LogBlock, LogGoneError, read_log
+from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore
 from tests.cli.conftest import Run
 
 
@@ -26,3 +30,20 @@ def test_a_log_that_is_gone(run: Run, ended_job: JobRecord) -> None:
 
 def test_follow_has_no_end_and_json_is_one_document(run: Run, ended_job: JobRecord) -> None:
     assert run("logs", "done", "-f", "--json").code == 2
+
+
+def test_json_is_printed_block_by_block(
+    run: Run, ended_job: JobRecord, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = b'"' + "\N{SNOWMAN}".encode() * BLOCK + b"\xff\n"  # blocks end within a character
+    Path(ended_job.log).write_bytes(data)
+    assert run("logs", "done", "--json").json["output"] == data.decode(errors="replace")
+
+    def failing(store: JobStore, job: str, offset: int, tail: int | None) -> LogBlock:
+        if offset:
+            raise LogGoneError(path=ended_job.log, job=job)
+        return read_log(store, job, offset, tail)
+
+    monkeypatch.setattr(logs_cmd, "read_log", failing)
+    done = run("logs", "done", "--json")
+    assert done.code == 6 and done.json["cut_short"] and len(done.json["output"]) == 1 + BLOCK // 3

@@ -68,6 +68,7 @@ def programs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         folder,
         "init.c",
         "init_identity.c",
+        "init_log.c",
         "init_options.c",
         "init_container.c",
         "fresh_proc.c",

@@ -102,8 +102,10 @@ def test_layout(programs: Path, tmp_path: Path) -> None:
         False,
     ]
     kept = (str(tmp_path), str(tmp_path / "running"), SIGNALS)
+    assert str(job.log) not in [d.target for d in procfs.descriptors(root)]
+    streams = (os.readlink(f"/proc/{root}/fd/1"), str(job.log), "/dev/null")
     assert procfs.descriptors(job.pid) == [
-        *(procfs.Descriptor(n, "/dev/null") for n in range(3)),
+        *(procfs.Descriptor(n, target) for n, target in enumerate(streams)),
         *(d for d in procfs.descriptors(job.pid) if d.fd > 2 and d.target in kept),
     ]
     assert procfs.status(root)["Seccomp"] == "2"

@@ -51,3 +51,16 @@ def test_nodes_check_the_owner_and_record_the_caller(engine: Engine, make_lab: M
         ("stop", "nobody", True),
     }
     assert ends("n2") == {("restore", "nobody", True), moved}
+
+    def logs() -> list[Path]:
+        return list(lab.folder.glob("nodes/*/trees/*/jobs/job/*/output.log"))
+
+    record, kept = engine.store.cluster.find("job"), logs()
+    assert record and kept
+    engine.store.cluster.save(replace(record, user="daemon", owner="uid:1"))
+    users.run("rm", "--job", "job", user="daemon")
+    assert logs() == kept
+    engine.store.cluster.save(record)
+    users.ok("rm", "--job", "job")
+    assert not logs() and not engine.store.cluster.find("job") and engine.snapshots()
+    assert ("remove", "nobody", True) in ends("n1") & ends("n2")

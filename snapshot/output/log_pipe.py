@@ -1,0 +1,93 @@
+"""A running job writes to a pipe, and its snapshots say that it appends to the log itself.
+
+That is what older versions stored, so one restore serves all snapshots, and plain criu or an older version
+restores ours.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import FileRecord, absolute, with_facts
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.trusted_paths import hold
+
+_REG = 1
+"""criu/images/fdinfo.proto, fd_types."""
+_INHERITED = "/proc/cw-log"
+_OPTION = b"--stdout="
+
+
+@dataclass(frozen=True, slots=True)
+class LogPipe:
+    """The pipe that a tree's cw-init reads, and the log that it writes."""
+
+    init: int
+    pipe: str
+    """Its link text."""
+    path: str
+    file: os.stat_result
+
+
+def of_root(pid: int) -> LogPipe | None:
+    """Of the tree with this root, if its parent is a cw-init that copies its output (criu_cow_c/init_log.h).
+    Anybody can take that name, so it must be root's, and outside containers."""
+    with suppress(procfs.ProcessGoneError, OSError):
+        init = procfs.read_stat(pid).ppid
+        base = procfs.PROC / str(init)
+        if procfs.read_stat(init).comm != "cw-init" or set(procfs.status(init)["Uid"].split()) != {"0"}:
+            return None
+        pipe = os.readlink(base / "fd/0")
+        words = (base / "cmdline").read_bytes().partition(b"\0--\0")[0].split(b"\0")
+        path = next((word.removeprefix(_OPTION) for word in words if word.startswith(_OPTION)), None)
+        if path and pipe.startswith("pipe:[") and (base / "root").samefile("/"):
+            return LogPipe(init, pipe, os.fsdecode(path), (base / "fd/1").stat())
+    return None
+
+
+def to_file(folder: Path, log: LogPipe) -> list[FileRecord]:
+    """After a dump: put the log in place of its pipe in the images. Returns the records of those entries."""
+    entries, found = images.load(folder / "files.img", "fdinfo", "file_entry"), {}
+    for entry in entries:
+        if entry.HasField("pipe") and f"pipe:[{entry.pipe.pipe_id}]" == log.pipe:
+            flags = entry.pipe.flags & ~os.O_NONBLOCK | os.O_APPEND
+            size, mode = log.file.st_size, log.file.st_mode
+            reg = {"id": entry.id, "flags": flags, "pos": size, "fown": entry.pipe.fown, "name": log.path}
+            entry.CopyFrom(type(entry)(type=_REG, id=entry.id, reg={**reg, "size": size, "mode": mode}))
+            found[entry.id] = with_facts(FileRecord(entry.id, log.path, flags, size, size, mode), log.file)
+    if found:
+        images.store(folder / "files.img", entries)
+        for table in folder.glob("fdinfo-*.img"):
+            descriptors = images.load(table, "fdinfo", "fdinfo_entry")
+            for descriptor in descriptors:
+                if descriptor.id in found:
+                    descriptor.type = _REG
+            images.store(table, descriptors)
+    return list(found.values())
+
+
+def to_pipe(folder: Path, log: Path) -> dict[str, int]:
+    """Before a restore: let what only writes to `log` inherit cw-init's pipe. Returns its stream by criu's
+    key."""
+    names = {str(log), os.path.realpath(log)}
+    entries, found = images.load(folder / "files.img", "fdinfo", "file_entry"), False
+    deleted = images.remapped(folder)
+    for entry in entries:
+        writes = entry.HasField("reg") and entry.reg.flags & images.O_ACCMODE == os.O_WRONLY
+        if writes and absolute(entry.reg.name) in names and entry.id not in deleted:
+            entry.reg.name, entry.reg.ext, found = _INHERITED, True, True
+    if not found:
+        return {}
+    images.store(folder / "files.img", entries)
+    return {_INHERITED[1:]: 1}
+
+
+def hand_over(log: Path, owner: int) -> None:
+    """A log that the restorer's cw-init has just made is root's. It must count as its owner's."""
+    with suppress(OSError), hold(log) as file:
+        if (file.stat.st_uid, file.stat.st_size) == (0, 0) and file.path.is_file():
+            os.chown(file.path, owner, -1)
