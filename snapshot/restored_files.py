@@ -163,7 +163,7 @@ class RestoredFiles:
         """When criu has made the tasks; see :func:`.unix.collectors.reconnect`."""
         assert self._remade is not None
         self._remade.confirm()
-        return collectors.reconnect(images, self._collectors, pids, self._root)
+        return collectors.reconnect(images, self._collectors, pids, self._root, self._access.who)
 
     def abort(self) -> None:
         """Clean up after a failure, when criu is gone."""

@@ -133,7 +133,7 @@ class TakenFiles:
         found = restorability.findings(
             needed, self.places, self._root, job, self._locked, goes_on=self._goes_on
         )
-        found += access_findings.findings(self.records, self._opens, self._root, job)
+        found += access_findings.findings(self.records, self._opens, self._root, job, self.places)
         if self._changes:
             self.records += self._held
             found += self._changes.findings() + restorability.about_changed(self._held)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from cw_snapshot.snapshot.describe import RootFacts
-from cw_snapshot.snapshot.files.access import wanted
+from cw_snapshot.snapshot.files.access import remade, wanted
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.place_evidence import Place
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
@@ -14,7 +15,11 @@ from cw_snapshot.snapshot.kernel.roots import Root
 
 
 def findings(
-    files: Iterable[FileRecord], others: Mapping[str, int], root: Root, job: RootFacts
+    files: Iterable[FileRecord],
+    others: Mapping[str, int],
+    root: Root,
+    job: RootFacts,
+    places: Iterable[Place] = (),
 ) -> list[Finding]:
     """What a restore would say here.
 
@@ -29,5 +34,6 @@ def findings(
         opens[record.path] = opens.get(record.path, 0) | wanted.of_record(record)
     code = NOT_RESTORABLE if access.sandbox else "needs-trust"
     what = "the job holds a file that its owner could not open now, so a restore would be refused"
-    told = ((one.record.path, *one.why.split("; ", 1)) for one in access.refusals(opens))
+    refused = [*access.refusals(opens), *remade.refusals(places, access)]
+    told = ((one.record.path, *one.why.split("; ", 1)) for one in refused)
     return [Finding(code, Severity.WARNING, what, f"{path}: {why}", fix) for path, why, fix in told]

@@ -18,6 +18,7 @@ from typing import Any
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel import roots
+from cw_snapshot.snapshot.kernel.credentials import Credentials
 from cw_snapshot.snapshot.kernel.roots import Root
 from cw_snapshot.snapshot.kernel.trusted_paths import hold, resolve
 from cw_snapshot.snapshot.unix import diag
@@ -48,20 +49,28 @@ def disconnect(folder: Path) -> dict[int, bytes]:
     return names
 
 
-def reconnect(folder: Path, names: Mapping[int, bytes], pids: Mapping[int, int], root: Root) -> list[str]:
+def reconnect(
+    folder: Path, names: Mapping[int, bytes], pids: Mapping[int, int], root: Root, owner: Credentials | None
+) -> list[str]:
     """While criu holds the restored tasks. Returns a note for each collector that can't be reached.
 
     :param names: what :func:`disconnect` returned.
     :param pids: in our pid namespace, by the pids in the images.
+    :param owner: the job's; its processes don't connect through groups that it has left.
     """
     left, notes = dict(names), []
     for ns_pid, fd, file_id in _descriptors(folder, pids) if left else ():
         if (name := left.pop(file_id, None)) is not None:
             # The tasks are still root's: criu gives them their credentials last (criu/cr-restore.c).
             (core,) = images.load(folder / f"core-{ns_pid}.img", "core", "core_entry")
+            creds = core.thread_core.creds
+            if owner and creds.fsuid == owner.uid and owner.uid:
+                now = {owner.gid, *owner.groups}
+                creds.groups[:] = now.intersection(creds.groups)
+                creds.fsgid = creds.fsgid if creds.fsgid in now else owner.gid
             try:
                 with borrow(pids[ns_pid], fd) as end, ThreadPoolExecutor(1) as thread:
-                    thread.submit(_connect, end, name, core.thread_core.creds, root).result()
+                    thread.submit(_connect, end, name, creds, root).result()
             except OSError as error:
                 notes.append(
                     f"{diag.name_text(name)} can't be reached ({error.strerror}): what the job sends there "

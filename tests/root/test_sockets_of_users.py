@@ -25,6 +25,7 @@ from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.move.parked import Parked
 from cw_snapshot.storage.repository import Repository
 from tests.criu_variants import Variant, criu_of
+from tests.daemons import ask, collector, command
 from tests.engine import Engine, eventually
 from tests.mover import Job, Move
 from tests.users import PYTHON, Users
@@ -115,6 +116,32 @@ def test_a_user_restores_them_in_any_folder_of_theirs(engine: Engine, project: P
     assert {f"{project}/files/{name} (deleted)" for name in ("file", "fifo", "folder")} <= held
     assert changed(project.parent) == before, "root's deleted file came back elsewhere"
     assert not list(engine.state.rglob("cw-deleted.*"))
+
+    engine.take("job", "--stop", "--max-pause", "60s")
+    eventually("it has ended", lambda: not engine.running())
+    project.symlink_to(project.rename(project.with_name("mounted-elsewhere")))
+    engine.restore("latest:job")
+    works(engine)
+
+
+def test_a_group_that_the_owner_has_left(engine: Engine, top: Path) -> None:
+    ids = [f"--reuid={ALICE.pw_uid}", f"--regid={BOB.pw_gid}", "--clear-groups"]
+    streams = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
+    job = engine.other_process(["setpriv", *ids, *command(top)], cwd="/", **streams)
+    code = """door = socket.socket(socket.AF_UNIX); door.bind("project/door"); os.chmod("project/door", 0o770)
+log = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); log.connect("log")
+log.send(b"line")"""
+    with collector(top / "log", 0o660):
+        give(top / "log", BOB)
+        assert ask(top, code) == 4
+        give(top / "project", BOB)
+        taken = engine.ok("take", "--pid", str(job.pid), "job", "--max-pause", "60s")
+        assert f"may not create anything in {top}/project" in taken.err
+        engine.end_others()
+        give(top / "project", ALICE)
+        assert "log can't be reached (Permission denied)" in str(engine.restore("latest:job"))
+    door = (top / "project/door").stat()
+    assert (door.st_gid, door.st_mode & 0o777) == (ALICE.pw_gid, 0o700)
 
 
 def test_a_move_binds_as_the_owner(top: Path, criu_variant: Variant) -> None:
