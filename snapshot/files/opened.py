@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.files import watches
 from cw_snapshot.snapshot.files.access import wanted as uses
 from cw_snapshot.snapshot.files.access import watched
 from cw_snapshot.snapshot.files.access.owner import DeniedError, OwnerAccess
 from cw_snapshot.snapshot.files.place_evidence import Need, imaged
 from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolute
 from cw_snapshot.snapshot.files.survey import FilesDifferError, foreign
+from cw_snapshot.snapshot.files.watches import STAND_IN
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.credentials import as_ourselves
 from cw_snapshot.snapshot.kernel.roots import ContainerRoot
@@ -50,8 +50,9 @@ class OpenedFiles:
         """The paths that a user can change, by id, with root's links resolved."""
         self._named: dict[int, str] = {}
         """By id, the paths of the files whose permissions are checked again."""
-        self._reached: set[tuple[int, int, int]] = set()
-        """Id, device and inode of the files that the owner has found under their names."""
+        self._reached: dict[tuple[int, int, int], tuple[int, int]] = {}
+        """By id, device and inode, the files that the owner has found under their names: the change time,
+        and the access that was granted."""
         self._inside: set[tuple[int, int, int]] = set()
         self._watches: dict[int, dict[int, str]] = {}
         entries = images.load(folder / "files.img", "fdinfo", "file_entry")
@@ -75,10 +76,22 @@ class OpenedFiles:
         for place in imaged(folder, root):
             if place.need is Need.SOCKET:
                 self._check_name(place.path)
-        named = [(e.id, w.wd, os.fsdecode(w.f_handle.path)) for e in entries for w in e.ify.wd if access.who]
-        ours = (*KERNEL_S_OWN, f"{folder}/", *map(str, watches.stand_ins(folder, root) if named else ()))
-        working, watching = uses.entered(folder), [w for w in named if not w[2].startswith(ours)]
+        working = uses.entered(folder)
+        watching = self._watching(entries) if access.who else []
         access.call(lambda: self._check_names(plain, working, watching))
+
+    def _watching(self, entries: Iterable[Any]) -> list[tuple[int, int, str]]:
+        """The id, watch descriptor and path of each inotify watch. A stand-in has no descriptor here: criu
+        may prefer a deleted file of the job's to it. Only in a sandbox is it the owner's, and checked."""
+        found = []
+        for entry in entries:
+            for watch in entry.ify.wd:
+                path = os.fsdecode(watch.f_handle.path)
+                if not path.startswith((*KERNEL_S_OWN, f"{self._folder}/", STAND_IN)):
+                    found.append((entry.id, watch.wd, path))
+                elif self._access.sandbox and path.startswith(STAND_IN):
+                    found.append((entry.id, 0, path))
+        return found
 
     def _check_names(
         self, regs: Iterable[Any], working: set[int], watching: Iterable[tuple[int, int, str]]
@@ -104,7 +117,7 @@ class OpenedFiles:
         try:
             with self._access.hold(path, wanted, may_run=True) as held:
                 self._check_owner(file_id, held.stat)
-                self._reached.add((file_id, held.stat.st_dev, held.stat.st_ino))
+                self._reached[file_id, held.stat.st_dev, held.stat.st_ino] = held.stat.st_ctime_ns, wanted
                 if isinstance(self._root, ContainerRoot):
                     return "" if path.startswith(_TERMINALS) else path
                 if always or held.exposed or self._only_runs(held.fd, path, wanted):
@@ -146,7 +159,12 @@ class OpenedFiles:
                 if path := self._exposed.get(file_id):
                     self._check_opened(file_id, path, link, now)
                 if file_id in self._named:
-                    held[file_id, now.st_dev, now.st_ino, uses.of_link(link), name.startswith("map")] = link
+                    file, wanted = (file_id, now.st_dev, now.st_ino), uses.of_link(link)
+                    mapped = name.startswith("map_files/")
+                    # A new file, mode or ACL shows in the change time. This runs in the pause of a move.
+                    same = self._reached.get(file) == (now.st_ctime_ns, wanted)
+                    if not same or (now.st_mode & 0o111 and not mapped):
+                        held[(*file, wanted, mapped)] = link
         if held or watching:
             self._access.call(lambda: self._check_access(held, watching))
 

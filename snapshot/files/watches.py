@@ -40,7 +40,7 @@ _WATCH = re.compile(
     re.MULTILINE,
 )
 _MINOR_BITS = 20
-_STAND_IN = "/dev/shm/.cw-watched-"
+STAND_IN = "/dev/shm/.cw-watched-"
 _IRMAP_CACHE_MAGIC = 0x57004059
 """criu/include/magic.h."""
 _SEARCHED = 100_000
@@ -201,7 +201,7 @@ def replace_gone(folder: Path, root: Root = ROOT) -> list[str]:
     paths = sorted({os.fsdecode(watch.f_handle.path) for watch in gone} - {""})
     for number, watch in enumerate(gone):
         if isinstance(root, ContainerRoot):  # criu does not see `folder` there
-            stand_in = Path(_STAND_IN + secrets.token_hex(8))
+            stand_in = Path(STAND_IN + secrets.token_hex(8))
             with hold(stand_in.parent, root) as parent:
                 as_its_user(root, partial(os.mknod, stand_in.name, dir_fd=parent.fd))
         else:
@@ -222,7 +222,7 @@ def stand_ins(folder: Path, root: Root) -> list[Path]:
         return []
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     paths = (os.fsdecode(watch.f_handle.path) for entry in entries for watch in entry.ify.wd)
-    return [Path(path) for path in paths if path.startswith(_STAND_IN)]
+    return [Path(path) for path in paths if path.startswith(STAND_IN)]
 
 
 def _exists(entry: Any, root: Root) -> bool:

@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.lead.this_machine import ThisMachine
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot import launch
+from cw_snapshot.snapshot.files.access import wanted
 from cw_snapshot.snapshot.files.rules import FilePolicy
 from cw_snapshot.storage.repository import Repository
 from tests.engine import COMMAND, COUNTER, Engine, eventually
@@ -95,6 +96,13 @@ def test_what_another_user_has_closed(engine: Engine, team: Path, monkeypatch: p
     done = subprocess.run([script], env={**os.environ, "CRIU": "true"}, capture_output=True, check=False)
     assert done.returncode == 1 and b"uid 65534 may not open (test -r)" in done.stderr, done.stderr
     assert state(team) == before
+
+    # As for a snapshot of an earlier release, whose metadata has only the regular files.
+    with monkeypatch.context() as patch:
+        patch.setattr(wanted, "KEY", "absent")
+        shell("daemon", team, "chmod 666 team.log data mapped; chmod 777 sub drop")
+        assert f"{team}/fifo: uid 65534 may not open it" in refusal(engine)
+        assert not (team / "drop/own").exists()
 
     # Between the last check of the names and criu's start.
     opening = "chmod 666 team.log data mapped fifo; chmod 777 . sub work listed watched drop"
