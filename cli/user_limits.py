@@ -7,10 +7,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from cw_snapshot.cli import user_client as packets
+from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares.connections import Limits
 from cw_snapshot.coordinator.shares.slots import Limit, Rate
-from cw_snapshot.errors import CwError
+from cw_snapshot.errors import CwError, LimitError
 
 LARGEST_REQUEST = 1 << 20
 UNREAD_SECONDS = 600.0
@@ -40,10 +41,17 @@ def kind_of(command: str, values: Mapping[str, Any]) -> str:
     return "status" if command == "ps" else command if command in _KINDS else "other"
 
 
+def pickled(result: object) -> bytes:
+    """A result for the Python API. Clients of earlier releases could not unpickle a :class:`LimitError`."""
+    if isinstance(result, LimitError):
+        result = RemoteError(error_document(result), "the agent")
+    return pickle.dumps(result)
+
+
 def refusal(error: CwError) -> list[bytes]:
     """A whole answer to a request that was not read. The client prints the result if it was given --json."""
     return [
-        packets.RESULT + pickle.dumps(error),
+        packets.RESULT + pickled(error),
         packets.STDERR + f"cw-snapshot: {error}\n".encode(),
         packets.STATUS + b"%d" % error.exit_code,
     ]

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 import os
-import pickle
 import re
 import select
 import signal
@@ -30,8 +29,9 @@ from cw_snapshot.coordinator import acting
 from cw_snapshot.coordinator.node import confines, local_socket
 from cw_snapshot.coordinator.records import audit, requester
 from cw_snapshot.coordinator.records.job_names import prefixes
+from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.settings import Settings, load_settings
-from cw_snapshot.coordinator.shares import connections
+from cw_snapshot.coordinator.shares import connections, running_jobs
 from cw_snapshot.errors import CwError, ExitCode, LimitError, SystemFailedError, UsageError
 
 _BACKLOG = 1 << 20
@@ -92,6 +92,8 @@ def _admit(peer: local_socket.Peer, request: Request, settings: Settings) -> Non
     command = request.words[0]
     if command in ("run", "restore"):
         confines.refuse_sandbox(peer)
+        if not values.get("nodes"):  # each of those counts for itself
+            running_jobs.refuse_one_more(settings, of_uid(peer.uid))
     if command in ("run", "restore", "logs"):  # a log is as large as its job likes
         confines.join_cgroups(peer)
     folder = os.open(f"/proc/{peer.pid}/cwd", os.O_PATH) if command == "run" else -1
@@ -110,7 +112,7 @@ def _run(asked: tuple[local_socket.Peer, Request] | Exception, settings: Setting
             audit.denied(settings, request.words[0], result)
         if request.wants_result:
             with os.fdopen(results, "wb") as answer:
-                pickle.dump(result, answer)
+                answer.write(user_limits.pickled(result))
 
     try:
         if isinstance(asked, Exception):

@@ -38,8 +38,6 @@ LEAST_PAUSE_LIMIT = timedelta(seconds=5)
 _UNIT_SECONDS = {"ms": 0.001, "": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 _LONGEST = timedelta(days=365)
 _LARGEST = 1 << 60
-
-
 _SIZE = re.compile(_NUMBER + r"\s*([KMGT]?)(?:i?B)?", re.IGNORECASE)
 _SIZE_STEPS = ("", "K", "M", "G", "T")
 
@@ -216,6 +214,8 @@ class Settings:
     """Where the commands of ordinary users find the agent."""
     user_nodes: bool = False
     """Ordinary users may restore their jobs on any nodes of the cluster, past any scheduler."""
+    user_jobs: int = 1000
+    """How many jobs an ordinary user may have running on this node."""
     user_requests: int = 1200
     """How many commands an ordinary user may send in a minute."""
     ask_slurm: bool = True
@@ -305,6 +305,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "pass_env": parse_variables,
     "socket": _absolute,
     "user_nodes": _parse_switch,
+    "user_jobs": partial(_parse_number, _MOST_KEPT),
     "user_requests": partial(_parse_number, _MOST_KEPT),
     "ask_slurm": _parse_switch,
     "spare_timeout": parse_duration,
@@ -383,8 +384,7 @@ def _parsed(values: Mapping[str, tuple[Any, str]]) -> dict[str, Any]:
     found, mistakes = {}, []
     for name, (value, source) in values.items():
         if name not in _PARSERS:
-            known = ", ".join(_PARSERS)
-            mistakes.append(f"{source}: there is no setting {name!r}; the settings are {known}")
+            mistakes.append(f"{source}: there is no setting {name!r}; the settings are {', '.join(_PARSERS)}")
             continue
         if value is None:
             mistakes.append(

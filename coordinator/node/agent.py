@@ -45,10 +45,12 @@ from cw_snapshot.coordinator.records.jobs import (
     tree_stores,
 )
 from cw_snapshot.coordinator.records.own_jobs import trees_for
+from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.standbys import Standbys, pid_of
 from cw_snapshot.coordinator.records.stopping import stop
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares.calls import Calls
+from cw_snapshot.coordinator.shares.running_jobs import refuse_one_more
 from cw_snapshot.coordinator.state import NotPermittedError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
@@ -301,6 +303,8 @@ class Agent:
                 )
             check_begin(begin)
             slot.enter_context(self.calls.answering("operate", caller))
+            if begin.HasField("restore") and (uid := acting.ordinary_user(caller)) is not None:
+                refuse_one_more(self._settings, of_uid(uid), begin.job)
             self.forget_old_addresses()
             tree = f"{begin.job}/{begin.tree}"
             if not service.is_plan(begin) and not self._epochs.begin(tree, begin.epoch):

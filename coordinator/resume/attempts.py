@@ -27,8 +27,8 @@ from cw_snapshot.storage.repository import Repository
 _TRIES = 2
 """Attempts per snapshot when criu fails: memory may have been short."""
 _RUNS = {"job-runs", "job-out-of-sight", "part-of-job", "original-runs", "cluster-job-runs"}
-NOT_NOW = {*_RUNS, "nodes-may-run-job", "job-is-restored", "busy"}
-"""The job is or may be running, so another snapshot would fail the same way."""
+NOT_NOW = {*_RUNS, "nodes-may-run-job", "job-is-restored", "busy", "limit"}
+"""The job is or may be running, or an agent is full, so another snapshot would fail the same way."""
 _NEWER_OR_ELSEWHERE = {"unsupported-format", "foreign-object", "index-damaged", "object-unreadable"}
 _KEYS_AND_STATE = {
     "config-damaged",

@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.shares.slots import Limit, Slots
 
 EACH, TOTAL = 64, 512
 _KINDS = {"operate": "operations", "end": "stops"}
-_UNLIMITED = {"describe", "settle", "answer", "notice", "lease", "guard"}
+_UNLIMITED = {"describe", "job", "settle", "answer", "notice", "lease", "guard"}
 """Calls, and topics of `Ask`. They are short, and a node that refused them would seem to be dead."""
 
 

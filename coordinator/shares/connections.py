@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.shares.slots import Limit, Rate, Slots
 from cw_snapshot.errors import LimitError
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.runtimes.sandboxes import creator_of
 
 QUEUED = Limit("queued connections of a caller", 256, 1024, "start fewer at the same moment.")
 OPENING = Limit("requests of a caller that are being read", 16, 128)
@@ -66,8 +67,6 @@ def claim(kind: str, owner: str | None = None) -> None:
 def caller_of(pid: int, uid: int) -> str:
     """Who is counted for a connection whose request is unread. Nobody may be able to pose as many: a user
     namespace gives one user thousands of uids (subuid(5)), and a delegated cgroup any number of cgroups."""
-    from cw_snapshot.snapshot.runtimes.sandboxes import creator_of
-
     if not pid:
         return "out of sight"
     if (maker := creator_of(pid)) is not None:

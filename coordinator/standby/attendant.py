@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records import audit, requester
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.coordinator.shares.connections import claim
+from cw_snapshot.coordinator.shares.running_jobs import refuse_one_more
 from cw_snapshot.coordinator.standby.caller import Caller, send
 from cw_snapshot.coordinator.standby.service import NODE
 from cw_snapshot.errors import CwError, InternalError, LimitError, SystemFailedError
@@ -31,6 +32,7 @@ def _serve(caller: Caller) -> None:
     if caller.request.kind == "begin":
         from cw_snapshot.coordinator.standby.beginning import begin
 
+        refuse_one_more(caller.settings, caller.container.owner, caller.job)
         begin(caller)
     elif caller.request.kind == "notice":
         from cw_snapshot.coordinator.standby.saving import save

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
+from cw_snapshot.coordinator.state import exclusive
 from tests.containers.runtimes import Runtime
 from tests.containers.standbys import COUNT, Agent, counts
 from tests.engine import Engine
@@ -23,3 +26,24 @@ def test_its_owner_takes_it_and_others_are_on_record(engine: Engine, podman: Run
     assert agent.run(podman, "job", COUNT, user=1, name="other").wait() == 9
     denied = [line["who"] for line in trail(engine.state) if line["event"] == "denied"]
     assert [(who["via"], who["uid"]) for who in denied] == [("socket", 1), ("standby", 1)]
+
+
+SMALL_AGENT = """import dataclasses, sys
+from cw_snapshot.cli import main
+from cw_snapshot.coordinator.standby.service import LIMITS
+LIMITS.kinds["begin"] = dataclasses.replace(LIMITS.kinds["begin"], each=1, total=1)
+sys.exit(main.run())"""
+
+
+@pytest.mark.slow
+def test_an_owners_containers_leave_room_for_others(engine: Engine, podman: Runtime) -> None:
+    engine.environment["CW_SNAPSHOT_USER_JOBS"] = "1"
+    agent = Agent(engine, program=(sys.executable, "-c", SMALL_AGENT))
+    with exclusive(engine.store.lock_path("nobody.first"), "nobody.first"):
+        first = agent.run(podman, "nobody.first", COUNT, user=65534, name="first")
+        first.await_log("waiting")
+        second = agent.run(podman, "nobody.second", COUNT, user=65534, name="second")
+        second.await_log("limit on starting containers of an owner")
+        assert counts(agent.run(podman, "daemon.job", COUNT, user=1, name="other"))
+    assert counts(first), first.logs()
+    assert (second.wait(), "limit on user_jobs" in second.logs()) == (3, True)

@@ -33,6 +33,7 @@ while True:
 
 
 def test_waiting_commands_leave_room_for_takes_and_for_other_users(engine: Engine) -> None:
+    engine.environment["CW_SNAPSHOT_USER_JOBS"] = "1"
     users = Users(engine, (sys.executable, "-c", SMALL_AGENT))
     for user in ("nobody", "daemon"):
         engine.job(user, ["sh", "-c", "echo up; exec sleep 600"], "--user", user, cwd=Path("/"))
@@ -42,10 +43,12 @@ def test_waiting_commands_leave_room_for_takes_and_for_other_users(engine: Engin
     assert (refused.code, refused.json["code"]) == (3, "limit")
     assert "waiting commands of a user" in refused.err
     assert [trail(engine.state)[-1][key] for key in ("event", "outcome")] == ["denied", "limit"]
+    one_more = ("run", "--job-id", "nobody.second", "true")
+    assert "limit on user_jobs: 2 running jobs, where 1" in users.run(*one_more).err
     users.ok("take", "nobody", "--stop")
     assert following[0].wait(60) == 0
     eventually("its slot is free", lambda: len(procfs.children(users.agent.pid)) == 1)
-    assert users.run("wait", "nobody").code == 137
+    users.ok("run", "--wait", *one_more[1:])
 
 
 def test_limits_on_requests_are_told_by_name(engine: Engine) -> None:

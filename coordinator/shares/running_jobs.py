@@ -1,0 +1,22 @@
+"""The limit on the jobs that an ordinary user has running on a node."""
+
+from __future__ import annotations
+
+from cw_snapshot.coordinator.records.own_jobs import running_jobs_of
+from cw_snapshot.coordinator.records.owners import ROOT
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import LimitError
+
+
+def refuse_one_more(settings: Settings, owner: str, job: str = "") -> None:
+    """Before a start or restore. Those that begin at the same moment don't count each other. Root has no
+    limit, and pods have their cluster's.
+
+    :param job: its id, if other trees of it may run here already.
+    :raises LimitError: the owner has `user_jobs` jobs.
+    """
+    if owner == ROOT or not owner.startswith("uid:"):
+        return
+    if (count := len(running_jobs_of(settings.state_dir, owner) - {job})) >= settings.user_jobs:
+        fix = "stop a job (`cw-snapshot ps` lists yours), or ask an administrator to raise the setting."
+        raise LimitError("user_jobs", str(settings.user_jobs), f"{count + 1} running jobs", fix)
