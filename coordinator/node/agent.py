@@ -21,6 +21,7 @@ from typing import Any
 import grpc
 
 from cw_snapshot.coordinator import acting
+from cw_snapshot.coordinator.limits import callers_limits
 from cw_snapshot.coordinator.node import links, topics
 from cw_snapshot.coordinator.node.census import running_jobs
 from cw_snapshot.coordinator.node.lease_witness import witness_of
@@ -176,6 +177,8 @@ class Agent:
 
     def start(self, request: wire.StartRequest) -> wire.JobFacts:
         check_folder(request.folder)
+        with callers_limits():
+            inherited = Inherited.from_wire(request.inherited).with_room_for_networking()
         wanted = StartRequest(
             job=request.job,
             command=list(request.command),
@@ -184,7 +187,7 @@ class Agent:
             user=request.user or None,
             allow_io_uring=request.allow_io_uring,
             folder=Path(request.folder),
-            inherited=Inherited.from_wire(request.inherited),
+            inherited=inherited,
         )
         self.forget_old_addresses()
         place = Place(request.node_rank, request.nnodes, request.incarnation)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import json
 import os
+import resource
 import signal
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
@@ -66,6 +67,15 @@ class Inherited:
         return Inherited(
             self.oom_score_adj, self.coredump_filter, self.io_priority, self.timer_slack, numa=self.numa
         )
+
+    def with_room_for_networking(self) -> Inherited:
+        """With at least our own limits on locked memory and open files. An agent's service sets these two for
+        its jobs: under a login shell's, RDMA fails and rank 0 runs out of sockets."""
+        limits = list(self.limits)
+        for kind in (resource.RLIMIT_MEMLOCK, resource.RLIMIT_NOFILE) if limits else ():
+            for at, ours in enumerate(resource.getrlimit(kind), 2 * kind):
+                limits[at] = -1 if -1 in (limits[at], ours) else max(limits[at], ours)
+        return replace(self, limits=tuple(limits))
 
     def to_wire(self) -> str:
         """For another machine, which has other CPUs and NUMA nodes."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import resource
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ def test_limits_and_keyring_after_a_start_and_a_move(engine: Engine, make_lab: M
     engine.environment |= {"CW_SNAPSHOT_CLUSTER": str(lab.cluster_file), "CW_SNAPSHOT_MAX_PAUSE": "60s"}
 
     def ask(*words: str | Path) -> bytes:
-        line = [*with_odd_values("caller"), *words]
+        line = ["prlimit", "--memlock=4096:", *with_odd_values("caller"), *words]
         return subprocess.check_output(line, env=engine.environment, cwd="/", stdin=subprocess.DEVNULL)
 
     def seen(keys: list[str]) -> Any:
@@ -36,9 +37,12 @@ def test_limits_and_keyring_after_a_start_and_a_move(engine: Engine, make_lab: M
     wanted = json.loads(ask(*PROBE, "once"))
     ask(COMMAND, "run", "--job-id", "job", "--user", "nobody", "--nodes", "n1", *PROBE, "again")
     started = seen(["job"])
-    for name in ("limits", "Umask", "scheduler", "oom_score_adj", "io_priority", "CapBnd"):
+    differences = set(started["limits"].splitlines()) - set(wanted["limits"].splitlines())
+    agents = str(resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]).replace("-1", "unlimited")
+    assert [line.split()[:4] for line in differences] == [["Max", "locked", "memory", agents]]
+    for name in ("Umask", "scheduler", "oom_score_adj", "io_priority", "CapBnd"):
         assert started[name] == wanted[name]
     engine.ok("migrate", "job", "--from", "n1", "--to", "n2")
     moved = seen([])
     assert moved["keyring_owner"] == started["keyring_owner"] == ["65534"]
-    assert moved["keyring"] != started["keyring"] and moved["limits"] == wanted["limits"]
+    assert moved["keyring"] != started["keyring"] and moved["limits"] == started["limits"]
