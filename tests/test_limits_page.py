@@ -1,0 +1,78 @@
+"""docs/limits.md gives the values that the code has, under the names that errors use."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import fields
+from pathlib import Path
+
+from cw_snapshot.cli import policy_page, user_limits, user_service
+from cw_snapshot.coordinator import allocation, input_files, yaml_text
+from cw_snapshot.coordinator.protocol import acceptor
+from cw_snapshot.coordinator.protocol.wire.service import KEEPALIVE
+from cw_snapshot.coordinator.records import jobs, operation_expiry
+from cw_snapshot.coordinator.records.index.entries import RECENT
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.shares import calls, connections
+from cw_snapshot.coordinator.standby import request, service
+from cw_snapshot.snapshot.files import changes_take
+from cw_snapshot.snapshot.network import plugin_control
+from cw_snapshot.snapshot.output.room import RESERVE
+from cw_snapshot.storage.commit import LONGEST_IDENTITY
+
+PROJECT = Path(__file__).parents[1]
+UNITS = {"": 1, "s": 1, "min": 60, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+
+
+def in_c(file: str, name: str) -> int:
+    return int(re.findall(rf"{name}\s*=?\s*(\d+)", (PROJECT / file).read_text())[0])
+
+
+def test_the_page_has_the_values_of_the_code() -> None:
+    defaults = Settings()
+    files = [one for one in vars(input_files).values() if isinstance(one, input_files.InputFile)]
+    slots = [user_limits.limits(defaults).kinds[kind] for kind in ("waiting", "take")]
+    slots += [connections.OPENING, connections.QUEUED, service.LIMITS.kinds["begin"]]
+    wanted = {
+        **{f"size of {one.name}": [one.largest] for one in files},
+        **{one.name: [one.each, one.total] for one in slots},
+        service.CONTAINER.name: [service.CONTAINER.each],
+        "nesting": [input_files.DEEPEST],
+        "values in a YAML file": [yaml_text.MOST_VALUES],
+        "characters of a job id, snapshot name or label": [LONGEST_IDENTITY],
+        "labels of a job": [jobs.MOST_LABELS],
+        "characters of a Slurm variable": [allocation.LONGEST_VALUE],
+        "groups of a job": [in_c("criu_cow_c/init_options.h", "MAX_GROUPS")],
+        "ranks that `run` starts on a node": [in_c("criu_cow_c/ranks.c", "MAX_RANKS")],
+        "containers of a job": [request._MOST_TREES],
+        "running jobs of a user on a node": [defaults.user_jobs],
+        "requests of a user in a minute": [defaults.user_requests],
+        "size of a user's request": [user_limits.LARGEST_REQUEST],
+        "size of cw-standby's request": [request.MESSAGE],
+        "time for a request": [connections.REQUEST_SECONDS],
+        "time that a client reads nothing": [user_limits.UNREAD_SECONDS],
+        "unread output of a command that changes something": [user_service._LARGEST_BACKLOG],
+        "operations of an owner on a node": [calls.EACH, calls.TOTAL],
+        "disk reserved for records": [RESERVE],
+        "ended jobs on the status page": [RECENT, 2 * RECENT],
+        "operation records": [defaults.keep_operations],
+        "jobs that keep their newest records": [operation_expiry.MOST_JOBS],
+        "clients without a key on one port": [acceptor.MOST_CLIENTS],
+        "time for a handshake": [acceptor.HANDSHAKE.total_seconds()],
+        "time for a request to the page or the metrics": [policy_page.CLIENT_TIME.total_seconds()],
+        "handshakes at the net plugin's port": [in_c("nccl_net_c/door.cc", "kMostGuests")],
+        "size of a call to an agent": [dict(KEEPALIVE)["grpc.max_receive_message_length"]],
+        "size of a job's answer on the net plugin's socket": [plugin_control._LARGEST],
+        "pause": [defaults.pause_limit.total_seconds()],
+        "large written files that are copied in the pause": [defaults.carry_size],
+        "copies of libraries": [defaults.library_copies],
+        "files that a container has changed": [changes_take.MOST_ENTRIES, changes_take.MOST_BYTES],
+    }
+    rows = re.findall(r"(?m)^\| (.+?) \| (.+?) \| (?:`(\w+)` )?\|", (PROJECT / "docs/limits.md").read_text())
+    stated = {
+        name: [int(number.replace(",", "")) * UNITS[unit] for number, unit in found]
+        for name, value, _ in rows
+        if (found := re.findall(r"(\d+(?:,\d{3})*) ?(s|min|[KMG]iB|)", value))
+    }
+    assert stated == wanted
+    assert {setting for *_, setting in rows if setting} <= {one.name for one in fields(Settings)}
