@@ -16,10 +16,11 @@ from cw_snapshot.coordinator.ownership import warn
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.cluster_records import ClusterJobs
 from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore, tree_stores
+from cw_snapshot.coordinator.records.ledger import FOOTPRINT, PROMISE
 from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
 from cw_snapshot.coordinator.records.owners import of_uid, owner_of
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import exclusive
+from cw_snapshot.coordinator.state import BusyError, exclusive
 from cw_snapshot.errors import CwError, ExitCode
 
 _SWEEP_EVERY = timedelta(hours=1)
@@ -63,6 +64,10 @@ def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | Non
             return False
         if operation := running_restore(state_dir, job):
             raise JobIsRestoredError(job=job, operation=operation)
+        # The record may be that of an earlier stay here, while the only copy of a tree waits for its verdict.
+        if any((store.folder(job) / name).exists() for store in locked for name in (PROMISE, FOOTPRINT)):
+            fix = f"`cw-snapshot migrate {job} --settle`, where the job was started, finishes it"
+            raise BusyError(job=job, evidence=[f"a move is not settled on this node; {fix}"])
         # A restored job writes to the log of its first start, which may be in another store's folder.
         if any(store.find(job).runs for store in holders(state_dir, job, None)):
             raise JobNotEndedError(job=job)

@@ -12,6 +12,7 @@ import pytest
 from cw_snapshot.coordinator.records import removal
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
 from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore
+from cw_snapshot.coordinator.records.ledger import FOOTPRINT, PROMISE
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import exclusive
 from tests.cli.conftest import Run
@@ -51,3 +52,12 @@ def test_jobs_expire_by_their_end(ended_job: JobRecord, state: Path) -> None:
     assert (JobStore(state).names(), jobs.names()) == (["done"], ["runs", "stopped"])
     list(removal.expire(settings, time.time() + day))
     assert (JobStore(state).names(), jobs.names()) == ([], ["runs"])
+
+
+@pytest.mark.parametrize("name", [PROMISE, FOOTPRINT])
+def test_what_a_move_has_left_stays(run: Run, ended_job: JobRecord, state: Path, name: str) -> None:
+    (left := JobStore(state).folder("done") / name).write_text("{}")
+    refused = run("rm", "--job", "done")
+    assert refused.code == 3 and "--settle" in refused.err
+    list(removal.expire(Settings(state), time.time() + 60))
+    assert left.exists() and Path(ended_job.log).exists()
