@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -17,6 +19,7 @@ from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.operations import operation
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import UsageError
+from cw_snapshot.snapshot.output.room import RESERVE
 from cw_snapshot.storage.repository import Repository
 from tests.cli.conftest import Run
 from tests.users import trail
@@ -51,6 +54,31 @@ def test_either_copy_may_fail(state: Path, syslog: socket.socket, caplog: pytest
     with audit.action(settings, "stop"):
         assert syslog.getsockname() in caplog.text
     assert len(trail(state)) == 2
+
+
+def test_users_lines_leave_room_for_records(
+    state: Path, syslog: socket.socket, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    settings = Settings(state, audit_socket=syslog.getsockname())
+
+    def kept(free: int, via: str, *, denial: bool = False) -> bool:
+        """Whether the line reaches the file. It always reaches syslog."""
+        disk = SimpleNamespace(f_frsize=1, f_blocks=1 << 40, f_bavail=free)
+        monkeypatch.setattr(os, "fstatvfs", lambda _: disk)
+        before = len(trail(state))
+        if denial:
+            audit.denied(settings, "take", UsageError(what="no"), who={"via": via})
+        else:
+            with audit.action(settings, "take", who={"via": via}):
+                syslog.recv(9999)
+        assert via.encode() in syslog.recv(9999)
+        return len(trail(state)) > before
+
+    with audit.action(replace(settings, audit_socket=""), "stop"):
+        pass
+    assert kept(2 * RESERVE, "socket", denial=True) and kept(RESERVE // 2, "socket") and not caplog.text
+    assert not kept(RESERVE + 100, "socket", denial=True) and "nearly full" in caplog.text
+    assert [kept(RESERVE // 2 - 1, via) for via in ("socket", "standby", "command")] == [False, False, True]
 
 
 def test_a_torn_line_does_not_spoil_the_next(tmp_path: Path) -> None:
