@@ -28,7 +28,7 @@
 /* The agent sends this when another container of the job got its notice. */
 #define PEERS_NOTICE SIGPWR
 
-enum { NO_STATUS = -1, RETRY_MS = 500, FOR_EVER = -1 };
+enum { NO_STATUS = -1, RETRY_MS = 500, RESTART_SECONDS = 30, FOR_EVER = -1 };
 
 static const int watched[] = { SIGCHLD, SIGTERM, SIGINT,   SIGHUP,  SIGQUIT,
 			       SIGUSR1, SIGUSR2, SIGWINCH, SIGXCPU, PEERS_NOTICE };
@@ -309,14 +309,29 @@ static void tend(void)
 	}
 }
 
-/* The agent knows whether the job was saved. It answers once no take needs this container any more. */
+/* The agent knows whether the job was saved. It answers once no take needs this container any more.
+ *
+ * A take ends a job with SIGKILL, so only then is an agent that is away or full worth waiting for. To hang up
+ * without a word means "not saved", but an agent that dies does that too: it counts the second time.
+ */
 static int report_end(void)
 {
-	int code = exit_code(), agent = cw_ask(&options, "ended", job.status);
+	int code = exit_code(), killed = WIFSIGNALED(job.status) && WTERMSIG(job.status) == SIGKILL;
+	double deadline = now() + RESTART_SECONDS;
 
-	for (char *word; agent >= 0 && (word = await(agent, FOR_EVER));)
-		sscanf(word, "exit %d", &code);
-	return code;
+	for (int silent = 0, told = 0;; await(-1, RETRY_MS)) {
+		int agent = cw_ask(&options, "ended", job.status), heard = 0, answered = 0;
+
+		if (agent < 0 && killed && !told++)
+			cw_say("waiting for the agent at %s, which knows whether the job was saved", options.socket);
+		for (char *word; agent >= 0 && (word = await(agent, FOR_EVER)); heard = 1)
+			answered |= sscanf(word, "exit %d", &code) == 1 || !strncmp(word, "refused ", 8);
+		if (agent >= 0)
+			close(agent);
+		silent = agent >= 0 && !heard ? silent + 1 : 0;
+		if (answered || !killed || silent == 2 || now() > deadline)
+			return code;
+	}
 }
 
 int main(int argc, char **argv)

@@ -76,6 +76,24 @@ def test_a_notice_just_after_a_take_has_ended_the_job_keeps_the_status(agent):
         assert process.wait() == 75
 
 
+@pytest.mark.parametrize("saved", [True, False])
+def test_the_end_of_a_killed_job_is_reported_again_after_a_restart_of_the_agent(agent, saved):
+    with standby("TERM", "sh", "-c", "kill -9 $$") as process:
+        with asked(agent, "begin") as connection:
+            start(connection)
+        with asked(agent, "ended"):
+            Path("s").rename("away")
+        time.sleep(0.7)
+        Path("away").rename("s")
+        with asked(agent, "ended") as connection:
+            connection.send(b"note full")
+        asked(agent, "ended").close()
+        with asked(agent, "ended") as connection:
+            if saved:
+                connection.send(b"exit 75")
+        assert process.wait(20) == (75 if saved else 137)
+
+
 def test_a_notice_is_sent_until_the_agent_has_dealt_with_it(agent):
     with standby("TERM", "--grace=1_000 s", "sleep", "infinity") as process:
         with asked(agent, "begin") as connection:
