@@ -48,7 +48,7 @@ def _remove_from_nodes(context: Context, job: str) -> None:
         if (known := jobs.find(job)) is None:
             raise BusyError(job=job)
         try:
-            awake = refuse_if_running(job, known.may_run_on, cluster)
+            awake = refuse_if_running(job, known.may_run_on, cluster, patient=False)
         except ClusterJobRunsError as error:
             raise removal.JobNotEndedError(job=job) from error
         with awake.connect(list(awake.nodes)) as clients:

@@ -31,6 +31,12 @@ from cw_snapshot.errors import ExitCode, UsageError
 @start_options
 @click.option("--interface", help="With --nodes: the network interface that the job uses on each node.")
 @click.option(
+    "--assume-dead",
+    multiple=True,
+    metavar="NODE",
+    help="Assume that the job is not running on this node, which does not answer; may be repeated.",
+)
+@click.option(
     "--allow-io-uring",
     is_flag=True,
     help="Let the job use io_uring; a job that does can't be snapshotted.",
@@ -41,6 +47,7 @@ def run_command(
     request: StartRequest,
     nodes: list[str] | None,
     interface: str | None,
+    assume_dead: tuple[str, ...],
     allow_io_uring: bool,
     wait_for_end: bool,
 ) -> int:
@@ -59,10 +66,12 @@ def run_command(
     tell_start(request, on_nodes=nodes is not None)
     if nodes is not None:
         store.refuse_if_running(request.job)
-        return _on_nodes(context, request, environment, nodes, interface, wait_for_end=wait_for_end)
+        return _on_nodes(
+            context, request, environment, nodes, interface, assume_dead, wait_for_end=wait_for_end
+        )
     if interface is not None:
         raise UsageError(what="--interface chooses among those of --nodes; give both")
-    _refuse_if_on_nodes(context, request.job)
+    _refuse_if_on_nodes(context, request.job, assume_dead)
     with audit.action(context.settings, "run", job=request.job):
         record = start_job(store, request, environment)
     tell_findings(record.id, record.start_findings)
@@ -81,7 +90,7 @@ def run_command(
     return int(ExitCode.INTERNAL) if view.state is JobState.LOST else view.exit_code or 0
 
 
-def _refuse_if_on_nodes(context: Context, job: str) -> None:
+def _refuse_if_on_nodes(context: Context, job: str, assume_dead: tuple[str, ...]) -> None:
     known = context.store().cluster.find(job)
     if known is None:
         return
@@ -93,7 +102,7 @@ def _refuse_if_on_nodes(context: Context, job: str) -> None:
     else:
         from cw_snapshot.coordinator.lead import cluster_jobs
 
-        cluster_jobs.refuse_if_running(job, known.may_run_on, context.cluster())
+        cluster_jobs.refuse_if_running(job, known.may_run_on, context.cluster(), assume_dead)
 
 
 def _on_nodes(
@@ -102,6 +111,7 @@ def _on_nodes(
     environment: Mapping[str, str],
     nodes: list[str],
     interface: str | None,
+    assume_dead: tuple[str, ...],
     *,
     wait_for_end: bool,
 ) -> int:
@@ -110,7 +120,7 @@ def _on_nodes(
     cluster = context.cluster()
     jobs = context.store().cluster
     with audit.action(context.settings, "run", job=request.job, nodes=nodes):
-        job = cluster_jobs.start(cluster, jobs, request, nodes, environment, interface)
+        job = cluster_jobs.start(cluster, jobs, request, nodes, environment, interface, assume_dead)
     tell_findings(job.id, job.start_findings)
     document = {"job": job.id, "incarnation": job.incarnation, "nodes": job.nodes}
     document["start_findings"] = job.start_findings

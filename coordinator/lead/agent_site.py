@@ -271,21 +271,23 @@ class AgentSite(Site):
             if known and known.stop_asked:
                 raise JobNotRunningError(job=job, state="it was stopped meanwhile")
             cluster = cluster.only(cluster.nodes.keys() - request.assume_dead)
+        # We have just ended the incarnation that this replaces. No other node's agent may keep the job down.
+        check = partial(refuse_if_running, job, patient=not request.replaces)
         if self.op is None:
-            refuse_if_running(job, where, cluster, request.assume_dead)
+            check(where, cluster, request.assume_dead)
             yield self._place(request, commit, repository)
             return
         name, needed = self.op.id, [node for node in where if node not in request.assume_dead]
         try:
-            refuse_if_running(job, needed, cluster.only(needed))
+            check(needed, cluster.only(needed))
             with ThreadPoolExecutor(1) as aside:
                 # All other nodes may be dead, and that takes time to find out.
-                awake = aside.submit(refuse_if_running, job, needed, cluster, request.assume_dead, name)
+                awake = aside.submit(check, needed, cluster, request.assume_dead, name)
 
                 def confirm() -> None:
                     # Another machine may have started at the same time. By now both restores are known to
                     # their nodes, so at least one finds the other.
-                    refuse_if_running(job, [], awake.result(), operation=name)
+                    check([], awake.result(), operation=name)
                     if term:
                         leased.enter_context(self._leased(self.job(job), name, request.assume_dead))
                     else:

@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.node.start import StartRequest, is_torchrun, job_en
 from cw_snapshot.coordinator.protocol.probe import Sign, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.job_errors import NodesMayRunJobError as NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs import now_text
 from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
@@ -47,18 +48,6 @@ class ClusterJobRunsError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-class NodesMayRunJobError(CwError):
-    """An earlier incarnation of job {job} may run on nodes that don't answer; two would write to the same
-    files.
-
-    Fix: bring these nodes and their agents back; or, if you know that they are dead, name each with
-    --assume-dead NODE, to `cw-snapshot restore` or to `cw-snapshot stop {job}`. A container waits until you
-    mark them as fenced (docs/spares.md) or remove them from the cluster file.
-    """
-
-    exit_code = ExitCode.REFUSED
-
-
 class JobMayRunError(CwError):
     """Job {job} has ended on {ended}. It may still run on {silent}: no answer from there.
 
@@ -78,7 +67,13 @@ class NoJobInterfaceError(CwError):
 
 
 def refuse_if_running(
-    job: str, nodes: Sequence[str], cluster: Cluster, assume_dead: Sequence[str] = (), operation: str = ""
+    job: str,
+    nodes: Sequence[str],
+    cluster: Cluster,
+    assume_dead: Sequence[str] = (),
+    operation: str = "",
+    *,
+    patient: bool = True,
 ) -> Cluster:
     """Ask the cluster whether an earlier incarnation still runs, or another one is about to.
 
@@ -86,11 +81,12 @@ def refuse_if_running(
         moved the job since; of those, the ones whose agent is merely slow must answer.
     :param assume_dead: need not answer. If one does, its answer counts.
     :param operation: that asks.
+    :param patient: False if those others need not answer, even if they are only slow.
     :return: the nodes that have answered.
     :raises ClusterJobRunsError, NodesMayRunJobError, JobIsRestoredError: it runs, may run, or will.
     """
     needed = [node for node in dict.fromkeys(nodes) if node not in assume_dead]
-    answers, slow = ask_patiently(job, cluster, needed, assume_dead)
+    answers, slow = ask_patiently(job, cluster, needed, assume_dead if patient else cluster.nodes)
     if running := [node for node, answer in answers.items() if _running_trees(answer)]:
         raise ClusterJobRunsError(job=job, nodes=", ".join(running))
     _refuse_if_restored(job, answers, operation)
@@ -313,6 +309,7 @@ def start(
     nodes: Sequence[str],
     environment: Mapping[str, str],
     interface: str | None = None,
+    assume_dead: Sequence[str] = (),
 ) -> ClusterJob:
     """Start one tree on each node. When one can't be started, the others are ended.
 
@@ -330,7 +327,7 @@ def start(
         leases.check(cluster, request.lease)
     with jobs.alone(request.job):
         known = jobs.find(request.job)
-        awake = refuse_if_running(request.job, known.may_run_on if known else [], cluster)
+        awake = refuse_if_running(request.job, known.may_run_on if known else [], cluster, assume_dead)
         with cluster.connect(nodes) as clients:
             facts = answers_of(ask_all({node: client.describe for node, client in clients.items()}))
             chosen = {node: job_addresses(node, facts[node], interface) for node in nodes}

@@ -41,3 +41,16 @@ class JobNotRunningError(CwError):
     """
 
     exit_code = ExitCode.NOT_FOUND
+
+
+class NodesMayRunJobError(CwError):
+    """An earlier incarnation of job {job} may run on nodes that don't answer; two would write to the same
+    files.
+
+    Fix: bring these nodes back, or restart their agents, which leaves their jobs running. Or, if you know
+    that the job does not run there, name each with --assume-dead NODE, to `cw-snapshot run`, `restore` or
+    `stop {job}`. `resume-or-run` and containers go on once you remove them from the cluster file; containers
+    also if you mark them as fenced (docs/spares.md).
+    """
+
+    exit_code = ExitCode.REFUSED

@@ -307,6 +307,28 @@ def test_a_job_that_cannot_move_alive_is_restarted(engine, make_lab, undisturbed
 
 
 @pytest.mark.slow
+def test_a_hung_agent_of_another_node_keeps_no_job_down(engine, make_lab):
+    lab = make_lab(nodes=4, nics=1)
+    Cluster(engine, lab, EXCHANGE)
+    hung = agents.running(lab.folder, lab.node("n4"))
+    os.kill(hung, signal.SIGSTOP)
+    try:
+        run = ("--job-id", "train", "--nodes", "n1,n2", "--", "sleep", "infinity")
+        refused = engine.run("run", "--json", *run).json
+        assert refused["code"] == "nodes-may-run-job" and "--assume-dead" in refused["fix"]
+        engine.ok("run", "--assume-dead", "n4", *run)
+        restart = ("--from", "n2", "--to", "n3", "--interface", "none", "--or-restart", "--json")
+        assert engine.ok("migrate", "train", *restart).json["restarted"]
+        assert not engine.ok("migrate", "train", "--from", "n3", "--to", "n2", "--json").json["restarted"]
+        lab.kill("n1")
+        assert engine.ok("recover", "train", "--json").json["recovered"]
+        engine.ok("stop", "train", "--grace", "0s", "--assume-dead", "n4")
+        engine.ok("rm", "--job", "train")
+    finally:
+        os.kill(hung, signal.SIGCONT)
+
+
+@pytest.mark.slow
 def test_a_training(engine, make_lab, monkeypatch, undisturbed_training):
     monkeypatch.setenv("CW_SNAPSHOT_CACHE_SIZE", "2GiB")
     cluster = Cluster(engine, make_lab(nodes=4, nics=1), TRAINING)

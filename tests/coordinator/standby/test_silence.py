@@ -68,6 +68,9 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
             with pytest.raises(NodesMayRunJobError, match="n1: it is up, and its agent is slow"):
                 ask()
         assert not refuse_if_running("job", ["n1"], cluster, ["n1"]).nodes
+        assert not refuse_if_running("job", [], cluster, patient=False).nodes
+        with pytest.raises(NodesMayRunJobError):
+            refuse_if_running("job", ["n1"], cluster, patient=False)
 
         # It answers, but too late for the first question.
         short.undo()
