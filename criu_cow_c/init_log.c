@@ -90,8 +90,9 @@ int cw_log_open(const struct options *o)
 	int ends[2];
 
 	file = open_file(o, o->set_user ? o->uid : (uid_t)-1, o->gid);
-	/* The mode lets any user of the job open /dev/stdout. Only who may trace it gets that far (proc(5)). */
-	if (file < 0 || pipe2(ends, O_CLOEXEC) || fchmod(ends[1], 0622) || fcntl(ends[0], F_SETFL, O_NONBLOCK))
+	/* The mode lets any user of the job open /dev/stdout, also with O_RDWR as Go's os.Create does. Only who may
+	 * trace it gets that far (proc(5)). */
+	if (file < 0 || pipe2(ends, O_CLOEXEC) || fchmod(ends[1], 0666) || fcntl(ends[0], F_SETFL, O_NONBLOCK))
 		return -1;
 	fcntl(ends[0], F_SETPIPE_SZ, PIPE_BYTES);
 	source = ends[0];

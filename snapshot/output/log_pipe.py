@@ -7,6 +7,8 @@ restores ours.
 from __future__ import annotations
 
 import os
+import stat
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -55,6 +57,8 @@ def to_file(folder: Path, log: LogPipe) -> list[FileRecord]:
     for entry in entries:
         if entry.HasField("pipe") and f"pipe:[{entry.pipe.pipe_id}]" == log.pipe:
             flags = entry.pipe.flags & ~os.O_NONBLOCK | os.O_APPEND
+            if flags & images.O_ACCMODE == os.O_RDWR:  # else a restore would give it the file, with no limit
+                flags = flags & ~images.O_ACCMODE | os.O_WRONLY
             size, mode = log.file.st_size, log.file.st_mode
             reg = {"id": entry.id, "flags": flags, "pos": size, "fown": entry.pipe.fown, "name": log.path}
             entry.CopyFrom(type(entry)(type=_REG, id=entry.id, reg={**reg, "size": size, "mode": mode}))
@@ -84,6 +88,19 @@ def to_pipe(folder: Path, log: Path) -> dict[str, int]:
         return {}
     images.store(folder / "files.img", entries)
     return {_INHERITED[1:]: 1}
+
+
+def polled(folder: Path, logs: Collection[str]) -> bool:
+    """Whether an epoll set watches one of these files. The kernel allows that only for the pipe."""
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    files = {e.id for e in entries if stat.S_ISREG(e.reg.mode) and absolute(e.reg.name) in logs}
+    sets = {e.id: {target.tfd for target in e.epfd.tfd} for e in entries if e.HasField("epfd")}
+    for pid in sorted(t.ns_pid for t in images.tasks(folder) if images.has_memory(folder, t.ns_pid)):
+        table = images.descriptors(folder, pid)
+        targets = {fd for one in table for fd in sets.pop(one.id, ())}  # its first holder fills a set
+        if any(one.fd in targets and one.id in files for one in table):
+            return True
+    return False
 
 
 def hand_over(log: Path, owner: int) -> None:

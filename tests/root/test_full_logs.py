@@ -21,12 +21,13 @@ pytestmark = pytest.mark.root
 
 DISK = 16 << 20
 NOTICE = re.compile(rb"cw-snapshot: (\d+) bytes of output were dropped here.*\n")
-NOISY = """exec 5>&1 >/dev/null 2>&1
+NOISY = """exec 4>&1 5<>/dev/stdout >/dev/null 2>&1
 while :; do
     until [ -e "$0" ]; do sleep 0.05; done; rm "$0"
-    (seq 3000000 && echo done >>/dev/stdout) >&5 || exit 1
+    (seq 3000000 >&5 && echo done >>/dev/stdout) >&4 || exit 1
 done"""
-"""Prints 22 MB whenever a file appears. As under wandb, its log is not its stdout any more."""
+"""Prints 22 MB whenever a file appears. As under wandb, its log is not its stdout any more. It has also
+opened it for reading and writing, as Go's os.Create does."""
 
 
 @pytest.fixture
