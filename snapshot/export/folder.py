@@ -12,7 +12,7 @@ from cw_snapshot.snapshot import mended_images, platform_facts, privileges
 from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.export.pages import PagesImage, add_memory
 from cw_snapshot.snapshot.export.script import CARRIED, LOCK, PlainTree, carried_name, page, script
-from cw_snapshot.snapshot.files.access import remade
+from cw_snapshot.snapshot.files.access import remade, wanted
 from cw_snapshot.snapshot.files.records import FileRecord, leading
 from cw_snapshot.snapshot.files.restore import ImageEdit, edit_images
 from cw_snapshot.snapshot.files.sink import FileSink
@@ -24,6 +24,7 @@ from cw_snapshot.snapshot.libraries.restore import origin
 from cw_snapshot.snapshot.libraries.take import KEY
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.network import lock as network_lock
+from cw_snapshot.snapshot.output import log_pipe
 from cw_snapshot.snapshot.skeleton import (
     append_to_log,
     come_back_running,
@@ -103,6 +104,11 @@ class PlainRestore:
         if pids := orphans.beyond_plain_criu(folder):
             raise NotExportableError(
                 why=f"criu would give the job's background helper with pid {pids[0]} another parent",
+                advice="restore it with `cw-snapshot restore`",
+            )
+        if log_pipe.polled(folder, metadata.get(wanted.GIVEN, ())):
+            raise NotExportableError(
+                why="the job watches its stdout with epoll, and plain criu would make that a file",
                 advice="restore it with `cw-snapshot restore`",
             )
         kernel_s = for_plain_criu(folder)

@@ -143,3 +143,15 @@ def test_a_tree_with_pipes_and_files_in_memory(engine: Engine) -> None:
         eventually("the job ends with the script", still, 20)
     finally:
         board.unlink(missing_ok=True)
+
+
+def test_a_job_that_watches_its_stdout_with_epoll_is_not_exported(engine: Engine) -> None:
+    """Its log would be a file, which epoll refuses."""
+    script = "import select; e = select.epoll(); e.register(1, select.EPOLLET); print('up'); e.poll()"
+    engine.job("job", [sys.executable, "-u", "-c", script])
+    log = engine.state / "jobs/job/0/output.log"
+    eventually("it is up", log.read_bytes)
+    engine.ok("take", "job", "--stop")
+    refused = engine.run("repo", "export", "latest:job", engine.folder / "exported")
+    assert refused.code == 3 and "epoll" in refused.err
+    engine.ok("restore", "latest:job")
