@@ -17,6 +17,7 @@ from cw_snapshot.snapshot.kernel.trusted_paths import is_foreign
 _OURS = frozenset(
     {"jobs", "trees", "cluster-jobs", "operations", "policy", "drills", "standbys", "known-repositories"}
     | {"epochs.json", "machine.json", "audit.jsonl", "lost+found", "running", "large-logs"}
+    | {"operations-index.json"}
 )
 _PUBLIC = ("/tmp", "/var/tmp", "/dev/shm", "/run/lock")
 _OPEN = stat.S_IRWXG | stat.S_IRWXO

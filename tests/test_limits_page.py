@@ -50,6 +50,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "size of a user's request": [user_limits.LARGEST_REQUEST],
         "size of cw-standby's request": [request.MESSAGE],
         "time for a request": [connections.REQUEST_SECONDS],
+        "time that a killed container waits for an agent": [in_c("standby_c/standby.c", "RESTART_SECONDS")],
         "time that a client reads nothing": [user_limits.UNREAD_SECONDS],
         "unread output of a command that changes something": [user_service._LARGEST_BACKLOG],
         "operations of an owner on a node": [calls.EACH, calls.TOTAL],

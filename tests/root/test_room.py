@@ -61,7 +61,7 @@ def test_a_tmpfs_that_is_too_small_is_refused_with_numbers(engine: Engine) -> No
     assert done.returncode == 3, done.stdout
     (line,) = json.loads(done.stdout)["evidence"]
     assert "/dev/shm: 5" in line, "48 MiB are shared"
-    assert "32 MiB free" in line
+    assert "31 MiB free" in line, "the claim on the memory budget has one page"
     assert "remount" in line
     assert with_small_tmpfs(engine, "96M", COMMAND, "take", "sharing", "--json").returncode == 0
     assert consecutive(engine.wait_lines("sharing", 3))
