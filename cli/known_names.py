@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from enum import Flag, auto
-from itertools import islice
 from pathlib import Path
 from threading import Thread
 
@@ -20,7 +19,7 @@ from cw_snapshot.storage.given_path import given_path
 
 _PATIENCE = timedelta(seconds=2)
 _NEWEST = 200
-"""How many records of operations are read, and of jobs outside the index."""
+"""How many records of operations are read."""
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]*")
 """Others may write to a repository, and bash puts a candidate on root's command line unquoted."""
 
@@ -68,10 +67,7 @@ def _names(kind: Kind, settings: Settings) -> Iterator[str]:
 
 
 def _jobs(state_dir: Path, kind: str, suffix: str) -> Iterator[str]:
-    """All jobs while they are few; otherwise at least those that run or ended last."""
     folder, names = state_dir / kind, Index(state_dir, kind).recent()
-    with suppress(FileNotFoundError), os.scandir(folder) as entries:
-        names.update(entry.name.removesuffix(suffix) for entry in islice(entries, _NEWEST))
     return (name for name in names if (folder / f"{name}{suffix}").exists())
 
 

@@ -11,6 +11,7 @@ import fcntl
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
 
 from cw_snapshot.coordinator.records.presence import is_held
@@ -28,7 +29,7 @@ class Index:
     """
 
     def __init__(self, state_dir: Path, kind: str, *, durable: bool = False) -> None:
-        self._folder = state_dir / "running" / kind
+        self._folder, self._records = state_dir / "running" / kind, state_dir / kind
         self._durable = durable
 
     def entries(self) -> dict[str, list[str]]:
@@ -82,8 +83,12 @@ class Index:
                 (ended / name).unlink(missing_ok=True)
 
     def recent(self) -> set[str]:
-        """The jobs that may run, and those that ended last. Some may have been removed."""
-        return {*self.entries(), *_names(self._folder / ".ended")}
+        """All jobs while they are few; else those that may run or ended last. Some may have no record."""
+        names = {*self.entries(), *_names(self._folder / ".ended")}
+        with suppress(FileNotFoundError), os.scandir(self._records) as records:
+            if len(few := list(islice(records, RECENT + 1))) <= RECENT:
+                names.update(entry.name.removesuffix(".json") for entry in few)
+        return names
 
     @property
     def stamp(self) -> int | None:

@@ -213,6 +213,7 @@ def test_what_leaves_the_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         store.save(record_of(store, f"job-{number}", runs=False))
     assert list(store.index.entries()) == ["job-11"]
     assert 3 < len(store.index.recent()) <= 7
+    monkeypatch.undo()
     assert len(known_names(Kind.JOB, {"state_dir": str(tmp_path)})) == 12
 
 
