@@ -46,10 +46,10 @@ def test_settings_are_named_with_their_source(run: Run, tmp_path: Path) -> None:
 
 
 def test_what_the_system_refuses(run: Run, state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(self: JobStore) -> None:
+    def refuse(*_: object) -> None:
         raise OSError(errno.EROFS, "Read-only file system", "/some/path")
 
-    monkeypatch.setattr(JobStore, "names", refuse)
+    monkeypatch.setattr(JobStore, "all_running", refuse)
     done = run("ps")
     assert done.code == 1
     assert "Read-only file system" in done.err
