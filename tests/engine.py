@@ -72,7 +72,9 @@ class Done:
 def warnings_in(printed: str) -> list[str]:
     """The warnings of commands, but for those about room: other tests use this machine too."""
     lines = re.findall(r"^\s*warning\b.*", printed, re.IGNORECASE | re.MULTILINE)
-    return [line for line in lines if not re.search("memory limit|fit into the store", line)]
+    # A checkout below /tmp is rightly warned of, since jobs map its libraries.
+    checkout = f"lacks files in /tmp.*{re.escape(str(Path(__file__).parents[1]))}"
+    return [line for line in lines if not re.search(f"memory limit|fit into the store|{checkout}", line)]
 
 
 class Engine:

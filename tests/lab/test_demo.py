@@ -28,8 +28,7 @@ def test_the_demo_ends_identical_and_leaves_nothing(tmp_path: Path) -> None:
     lines = printed.splitlines()
     assert demo.returncode == 0, printed
     assert lines[-1] == "identical"
-    # A checkout in /tmp is rightly warned of: the job maps its libraries.
-    assert [line for line in warnings_in(printed) if f"file(s) in {DEMO.parents[1]}" not in line] == []
+    assert warnings_in(printed) == []
     assert printed.count("--encrypt") == 1
     assert any(line.startswith("  tree 1: n2 -> n5") for line in lines), "moved alive"
     assert any(line.startswith("n1 -> n3: 10.") for line in lines), "restored on others"
