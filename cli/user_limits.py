@@ -10,7 +10,7 @@ from cw_snapshot.cli import user_client as packets
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares.connections import Limits
-from cw_snapshot.coordinator.shares.slots import Limit, Rate
+from cw_snapshot.coordinator.shares.slots import Limit, RateLimiter
 from cw_snapshot.errors import CwError, LimitError
 
 LARGEST_REQUEST = 1 << 20
@@ -28,7 +28,7 @@ def limits(settings: Settings) -> Limits:
     kinds = {
         kind: Limit(f"{name} commands of a user", COMMANDS, ALL_COMMANDS) for kind, name in _KINDS.items()
     }
-    return Limits(kinds | {"waiting": WAITING}, refusal, Rate("user_requests", settings.user_requests))
+    return Limits(kinds | {"waiting": WAITING}, refusal, RateLimiter("user_requests", settings.user_requests))
 
 
 def kind_of(command: str, values: Mapping[str, Any]) -> str:

@@ -47,7 +47,7 @@ class RestoredFiles:
         self._redirect_to: Path | None = None
         self._collectors: dict[int, bytes] = {}
         self._ghosts: list[Path] = []
-        self._remade: remade.Remade | None = None
+        self._remade: remade.RecreatedFiles | None = None
         self._stand_ins: list[Path] = []
         self._changes: RestoredChanges | None = None
         self.records = [FileRecord.from_json(record) for record in metadata["files"]]
@@ -140,7 +140,7 @@ class RestoredFiles:
             self.records = [self._changes.as_written(record) for record in self.records]
         projected.rename(images, self._moved)
         ghosts.set_apart(images, tree)
-        self._remade = remade.Remade(images, access, own)
+        self._remade = remade.RecreatedFiles(images, access, own)
         self._remade.fit()
         self._ghosts = ghosts.names(images, root)
         ghosts.remove(self._ghosts, root, access.who)  # left by a killed restore

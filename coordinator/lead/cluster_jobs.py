@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.lead.move_verdict import MoveUndecidedError, locate
 from cw_snapshot.coordinator.limits import callers_limits
 from cw_snapshot.coordinator.node.job_secrets import with_net_key, without_store_keys
 from cw_snapshot.coordinator.node.start import StartRequest, is_torchrun, job_environment
-from cw_snapshot.coordinator.protocol.probe import Sign, probe
+from cw_snapshot.coordinator.protocol.probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
 from cw_snapshot.coordinator.records.job_errors import NodesMayRunJobError as NodesMayRunJobError
@@ -96,7 +96,7 @@ def refuse_if_running(
         for node, answer in answers.items()
         if node in needed and isinstance(answer, CwError)
     ]
-    silent += [f"{node}: {Sign.LISTENS.value}" for node in slow if node not in needed]
+    silent += [f"{node}: {ProbeResult.LISTENS.value}" for node in slow if node not in needed]
     if silent:
         raise NodesMayRunJobError(job=job, evidence=silent)
     return cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
@@ -139,7 +139,7 @@ def ask_patiently(
         errors = {n: a.message for n, a in answers.items() if isinstance(a, NodeUnreachableError)}
         late = [n for n, why in errors.items() if "Deadline Exceeded" in why and n not in assume_dead]
         signs = ask_all({node: partial(probe, cluster.address(node)) for node in late})
-        return [node for node in late if signs[node] is Sign.LISTENS]
+        return [node for node in late if signs[node] is ProbeResult.LISTENS]
 
     answers = ask_everybody(job, cluster, needed)
     if not (again := slow({node: answer for node, answer in answers.items() if node not in needed})):

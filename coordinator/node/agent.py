@@ -50,7 +50,7 @@ from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.standbys import Standbys, pid_of
 from cw_snapshot.coordinator.records.stopping import stop
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.shares.calls import Calls
+from cw_snapshot.coordinator.shares.calls import CallLimiter
 from cw_snapshot.coordinator.shares.running_jobs import refuse_one_more
 from cw_snapshot.coordinator.state import NotPermittedError
 from cw_snapshot.errors import CwError, ExitCode
@@ -115,7 +115,7 @@ class Agent:
         environment = {**os.environ, "CW_SNAPSHOT_STATE_DIR": str(settings.state_dir)}
         environment |= {name: value for name, value in settings.to_environment().items() if _OWN.search(name)}
         self.workers = Workers([sys.executable, *_WORKER], node, environment)
-        self.calls = Calls()
+        self.calls = CallLimiter()
         self._under_way: list[wire.Begin] = []
         """The Begin messages of running operations."""
         self._standbys = Standbys(settings.state_dir)

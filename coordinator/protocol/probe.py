@@ -8,7 +8,7 @@ from enum import Enum
 from cw_snapshot.coordinator.protocol import deadlines
 
 
-class Sign(Enum):
+class ProbeResult(Enum):
     """The values are for evidence."""
 
     LISTENS = "it is up, and its agent is slow or stopped"
@@ -16,13 +16,13 @@ class Sign(Enum):
     NONE = "it has been unreachable only for a short time"
 
 
-def probe(address: str) -> Sign:
+def probe(address: str) -> ProbeResult:
     """Connect to an agent's HOST:PORT. The kernel answers that however busy the agent is."""
     host, _, port = address.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), deadlines.PROBE.total_seconds()).close()
     except ConnectionRefusedError:
-        return Sign.REFUSES
+        return ProbeResult.REFUSES
     except (OSError, ValueError):
-        return Sign.NONE
-    return Sign.LISTENS
+        return ProbeResult.NONE
+    return ProbeResult.LISTENS

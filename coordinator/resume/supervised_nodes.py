@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.lead.cluster import Cluster
 from cw_snapshot.coordinator.lead.site import Site
 from cw_snapshot.coordinator.node.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.probe import Sign
+from cw_snapshot.coordinator.protocol.probe import ProbeResult
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.abort import abort
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob
@@ -70,7 +70,7 @@ class OnNodes(Supervised):
         job, told = self.request.job, ""
         deadline = time.monotonic() + deadlines.SLOW_NODE.total_seconds()
         while slow := cluster_jobs.ask_patiently(job, self.cluster)[1]:
-            evidence = [f"{node}: {Sign.LISTENS.value}" for node in slow]
+            evidence = [f"{node}: {ProbeResult.LISTENS.value}" for node in slow]
             if time.monotonic() > deadline:
                 raise cluster_jobs.NodesMayRunJobError(job=job, evidence=evidence)
             if told != (told := f"waiting, since {job} may still run on {'; '.join(evidence)}"):

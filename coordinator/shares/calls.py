@@ -17,7 +17,7 @@ _UNLIMITED = {"describe", "job", "settle", "answer", "notice", "lease", "guard"}
 """Calls, and topics of `Ask`. They are short, and a node that refused them would seem to be dead."""
 
 
-class Calls:
+class CallLimiter:
     """The calls under way in one agent. Thread-safe."""
 
     def __init__(self) -> None:

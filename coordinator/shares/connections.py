@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 
 from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.coordinator.shares.slots import Limit, Rate, Slots
+from cw_snapshot.coordinator.shares.slots import Limit, RateLimiter, Slots
 from cw_snapshot.errors import LimitError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.sandboxes import creator_of
@@ -40,7 +40,7 @@ class Limits:
     kinds: Mapping[str, Limit]
     refusal: Callable[[LimitError], Sequence[bytes]]
     """The packets that tell a client of a limit, whatever it has asked."""
-    rate: Rate | None = None
+    rate: RateLimiter | None = None
     container: Limit | None = None
     """For all connections of one container."""
 

@@ -49,7 +49,7 @@ class Slots:
             del self._held[limit, owner]
 
 
-class Rate:
+class RateLimiter:
     """A token bucket for each owner, which holds one minute's requests. Not thread-safe."""
 
     def __init__(self, name: str, per_minute: int) -> None:

@@ -33,7 +33,7 @@ from cw_snapshot.coordinator.standby.caller import Caller, send
 from cw_snapshot.coordinator.standby.gathering import ContainersIncompleteError, gather
 from cw_snapshot.coordinator.standby.request import MESSAGE
 from cw_snapshot.coordinator.standby.service import libraries_for
-from cw_snapshot.coordinator.standby.silence import Silence
+from cw_snapshot.coordinator.standby.silence import SilentNodes
 from cw_snapshot.coordinator.state import exclusive
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, with_libraries
@@ -91,7 +91,7 @@ def _follow(caller: Caller, deadline: float) -> None:
 
 def _lead(caller: Caller, deadline: float) -> None:
     told, begun = "", time.monotonic()
-    silence = Silence(min(deadlines.GONE, caller.request.wait / 4).total_seconds())
+    silence = SilentNodes(min(deadlines.GONE, caller.request.wait / 4).total_seconds())
     while True:
         everybody: list[Standby] = []
         try:
@@ -111,7 +111,7 @@ def _lead(caller: Caller, deadline: float) -> None:
         time.sleep(deadlines.next_gathering(time.monotonic() - begun) * random.uniform(0.5, 1.5))  # noqa: S311
 
 
-def _gather(caller: Caller, silence: Silence) -> tuple[list[Standby], list[str]]:
+def _gather(caller: Caller, silence: SilentNodes) -> tuple[list[Standby], list[str]]:
     """The job's standbys, and the nodes that count as dead."""
     waiting, silent = caller.standbys.waiting(caller.job), list[str]()
     caller.records.refuse_if_running(caller.job)

@@ -17,13 +17,13 @@ from cw_snapshot.coordinator.lead.cluster_jobs import (
     ask_patiently,
 )
 from cw_snapshot.coordinator.opening import open_repository
-from cw_snapshot.coordinator.protocol.probe import Sign, probe
+from cw_snapshot.coordinator.protocol.probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.cluster_records import ClusterJob
 from cw_snapshot.coordinator.records.standbys import Standby
 from cw_snapshot.coordinator.schedulers import scheduler_of
 from cw_snapshot.coordinator.standby.caller import Caller
-from cw_snapshot.coordinator.standby.silence import Silence
+from cw_snapshot.coordinator.standby.silence import SilentNodes
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 
@@ -38,7 +38,7 @@ def _awake(answers: Mapping[str, wire.NodeFacts | CwError]) -> dict[str, wire.No
     return {node: facts for node, facts in answers.items() if not isinstance(facts, CwError)}
 
 
-def look_around(caller: Caller, silence: Silence) -> tuple[list[Standby], list[str]]:
+def look_around(caller: Caller, silence: SilentNodes) -> tuple[list[Standby], list[str]]:
     """The job's standbys on other nodes, and the nodes that count as dead.
 
     :raises ClusterJobRunsError, NodesMayRunJobError: it still runs somewhere, or may.
@@ -49,7 +49,7 @@ def look_around(caller: Caller, silence: Silence) -> tuple[list[Standby], list[s
         raise ClusterJobRunsError(job=caller.job, nodes=", ".join(running))
     silent = [node for node in cluster.nodes if node not in awake]
     signs = answers_of(ask_all({n: partial(probe, cluster.nodes[n]) for n in _not_off(caller, silent)}))
-    hosts = _hosts(caller) if Sign.REFUSES in signs.values() else ()
+    hosts = _hosts(caller) if ProbeResult.REFUSES in signs.values() else ()
     if doubts := silence.doubts(signs, hosts, time.monotonic()):
         raise NodesMayRunJobError(job=caller.job, evidence=doubts)
     told = [one for node, facts in awake.items() if node != caller.node for one in facts.standbys]

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
-from cw_snapshot.coordinator.protocol.probe import Sign
+from cw_snapshot.coordinator.protocol.probe import ProbeResult
 
 
 @dataclass(slots=True)
-class Silence:
+class SilentNodes:
     """The scheduler has started the job again, which stands for the death of a node that shows no sign of
     life. It does not outweigh one.
 
@@ -19,7 +19,7 @@ class Silence:
     patience: float
     _since: dict[str, float] = field(default_factory=dict)
 
-    def doubts(self, signs: Mapping[str, Sign], hosts: Collection[str], now: float) -> list[str]:
+    def doubts(self, signs: Mapping[str, ProbeResult], hosts: Collection[str], now: float) -> list[str]:
         """Why to wait, for each node that may run the job.
 
         :param signs: of all nodes that don't answer and are not known to be off.
@@ -29,7 +29,7 @@ class Silence:
         self._since = {
             node: self._since.get(node, now)
             for node, sign in signs.items()
-            if sign is Sign.NONE or (sign is Sign.REFUSES and node not in hosts)
+            if sign is ProbeResult.NONE or (sign is ProbeResult.REFUSES and node not in hosts)
         }
         dead = {node for node, since in self._since.items() if now - since >= self.patience}
         return [f"{node}: {sign.value}" for node, sign in signs.items() if node not in dead]

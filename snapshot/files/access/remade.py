@@ -69,7 +69,7 @@ def folders(folder: Path, uid: int) -> list[str]:
     return sorted({str(path.parent) for path in found})
 
 
-class Remade:
+class RecreatedFiles:
     """Call the methods in the order they are defined.
 
     :param folder: criu's images.

@@ -84,7 +84,7 @@ def test_stops_with_a_long_grace_do_not_silence_a_node(
 
 def test_leases_get_through(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "EACH", 1)
-    counted = calls.Calls()
+    counted = calls.CallLimiter()
     with counted.answering("cache", POD), counted.answering("lease", POD), counted.answering("operate", POD):
         refused = counted.answering("log", POD)
         with pytest.raises(LimitError, match="other calls"), refused:

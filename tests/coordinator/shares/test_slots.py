@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.coordinator.shares.slots import Limit, Rate, Slots
+from cw_snapshot.coordinator.shares.slots import Limit, RateLimiter, Slots
 from cw_snapshot.errors import LimitError
 
 
@@ -25,7 +25,7 @@ def test_no_number_of_others_keeps_out_an_owner_who_has_none() -> None:
 
 
 def test_a_rate_allows_a_minutes_requests_at_once_and_then_its_pace() -> None:
-    rate = Rate("requests", 6)
+    rate = RateLimiter("requests", 6)
 
     def passes(owner: str, now: float) -> int:
         for count in range(99):

@@ -19,27 +19,32 @@ from cw_snapshot.coordinator.lead.cluster_jobs import (
 )
 from cw_snapshot.coordinator.node.start import StartRequest
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.probe import Sign
+from cw_snapshot.coordinator.protocol.probe import ProbeResult
 from cw_snapshot.coordinator.records.cluster_records import JobRecords
 from cw_snapshot.coordinator.records.jobs import tree_store
 from cw_snapshot.coordinator.resume.supervised_nodes import OnNodes
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.standby import peers
-from cw_snapshot.coordinator.standby.silence import Silence
+from cw_snapshot.coordinator.standby.silence import SilentNodes
 from tests.coordinator.records.test_index import on_nodes, record_of
 from tests.loopback import agent_on_loopback
 
 
 def test_only_a_lasting_lack_of_any_sign_counts_as_death() -> None:
-    silence = Silence(15)
-    signs = {"slow": Sign.LISTENS, "host": Sign.REFUSES, "other": Sign.REFUSES, "gone": Sign.NONE}
+    silence = SilentNodes(15)
+    signs = {
+        "slow": ProbeResult.LISTENS,
+        "host": ProbeResult.REFUSES,
+        "other": ProbeResult.REFUSES,
+        "gone": ProbeResult.NONE,
+    }
 
-    def doubted(now: float, **changed: Sign) -> list[str]:
+    def doubted(now: float, **changed: ProbeResult) -> list[str]:
         return [line.partition(":")[0] for line in silence.doubts(signs | changed, ["host", "gone"], now)]
 
     assert doubted(0) == doubted(14) == list(signs)
     assert doubted(15) == doubted(9999) == ["slow", "host"]
-    doubted(10_000, gone=Sign.LISTENS)
+    doubted(10_000, gone=ProbeResult.LISTENS)
     assert "gone" in doubted(10_001)
 
 
@@ -62,7 +67,7 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         os.waitid(os.P_PID, agent.pid, os.WSTOPPED)
         for ask in (
             lambda: refuse_if_running("job", [], cluster),
-            lambda: peers.look_around(caller, Silence(0)),
+            lambda: peers.look_around(caller, SilentNodes(0)),
             requeued.refuse_if_running,
         ):
             with pytest.raises(NodesMayRunJobError, match="n1: it is up, and its agent is slow"):
@@ -83,10 +88,10 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         agent.kill()
         agent.wait()
         short.setattr(peers, "open_repository", lambda _: SimpleNamespace(list_snapshots=lambda _: []))
-        assert peers.look_around(caller, Silence(0)) == ([], ["n1"])
+        assert peers.look_around(caller, SilentNodes(0)) == ([], ["n1"])
         records.cluster.save(on_nodes("job"))
         with pytest.raises(NodesMayRunJobError, match="n1: it is up without an agent"):
-            peers.look_around(caller, Silence(0))
+            peers.look_around(caller, SilentNodes(0))
         (marks := settings.state_dir / "node-states").mkdir()
         (marks / "n1.fenced").touch()
-        assert peers.look_around(caller, Silence(999)) == ([], ["n1"])
+        assert peers.look_around(caller, SilentNodes(999)) == ([], ["n1"])
