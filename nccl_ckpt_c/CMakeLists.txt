@@ -10,7 +10,7 @@ set_target_properties(cwnccl PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0
 
 add_library(nccl-soname SHARED soname.c)
 set_target_properties(nccl-soname PROPERTIES OUTPUT_NAME nccl SOVERSION 2 LIBRARY_OUTPUT_DIRECTORY soname)
-add_library(cwnccl-named MODULE named.c)
+add_library(cwnccl-named MODULE by_name.c)
 target_link_libraries(cwnccl-named PRIVATE cwnccl nccl-soname)
 set_target_properties(cwnccl-named PROPERTIES INSTALL_RPATH $ORIGIN BUILD_WITH_INSTALL_RPATH ON)
 install(TARGETS cwnccl cwnccl-named LIBRARY DESTINATION cw_snapshot/native)

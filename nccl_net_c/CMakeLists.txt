@@ -3,7 +3,7 @@
 file(GLOB sources CONFIGURE_DEPENDS *.cc)
 add_library(nccl-net-cwsnap MODULE ${sources})
 # A separate library: NCCL would turn on a profiler that it finds in the net plugin without being asked.
-add_library(nccl-profiler-cwsnap MODULE profiler/profiler.cc profiler/timeline.cc control.cc loop.cc proof.cc)
+add_library(nccl-profiler-cwsnap MODULE profiler/profiler.cc profiler/timeline.cc control.cc loop.cc auth.cc)
 find_package(Threads REQUIRED)
 foreach(plugin nccl-net-cwsnap nccl-profiler-cwsnap)
   target_link_libraries(${plugin} PRIVATE Threads::Threads)

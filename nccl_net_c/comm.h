@@ -8,7 +8,7 @@
 
 #include "request.h"
 #include "tcp_lane.h"
-#include "waits.h"
+#include "wait_stats.h"
 
 namespace cwsnap {
 

@@ -10,7 +10,7 @@
 #include <cstring>
 #include <stdexcept>
 
-#include "proof.h"
+#include "auth.h"
 
 namespace cwsnap {
 namespace {

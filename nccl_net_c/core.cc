@@ -6,7 +6,7 @@
 #include <stdexcept>
 
 #include "host.h"
-#include "proof.h"
+#include "auth.h"
 
 namespace cwsnap::core {
 namespace {

@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "control.h"
-#include "door.h"
+#include "acceptor.h"
 #include "nics.h"
 #include "sender.h"
 

@@ -3,7 +3,7 @@
 #include <algorithm>
 
 #include "host.h"
-#include "proof.h"
+#include "auth.h"
 
 namespace cwsnap {
 namespace {

@@ -72,7 +72,8 @@ class Entrance:
 
 @dataclass(frozen=True, slots=True)
 class ContainerEntrance(Entrance):
-    """criu joins a container's namespaces, but keeps our files and user namespace (criu_cow_c/outside.c)."""
+    """criu joins a container's namespaces, but keeps our files and user namespace
+    (criu_cow_c/dump_fixes/container_dump.c)."""
 
     ns_root: int
     container: Container

@@ -14,7 +14,7 @@ from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.native import program
 
 _ARGUMENTS, _WORDS = 5, struct.Struct("=16Q")
-"""criu_cow_c/call.c."""
+"""criu_cow_c/tools/inject_calls.c."""
 
 
 class InjectedCallFailedError(CwError):

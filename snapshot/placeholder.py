@@ -13,4 +13,4 @@ class Placeholder:
     pid: int
     starttime: int
     tether: int = -1
-    """Its descriptor of the socket on which it talks to cw-init (criu_cow_c/init_container.h), or -1."""
+    """Its descriptor of the socket on which it talks to cw-init (criu_cow_c/init/init_container.h), or -1."""

@@ -145,7 +145,7 @@ def forget_death_signal(folder: Path) -> None:
 
 def enter_anew(folder: Path, tids: Collection[int]) -> None:
     """Rewind the threads' images, as the plugin rewound the threads, to the system call that the take
-    interrupted (criu_cow_c/rewind.h; x86_64 only, where two bytes are `syscall`)."""
+    interrupted (criu_cow_c/base/rewind.h; x86_64 only, where two bytes are `syscall`)."""
     for tid in tids:
         path = folder / f"core-{tid}.img"
         (core,) = images.load(path, "core", "core_entry")

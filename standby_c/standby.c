@@ -9,7 +9,7 @@
 #define _GNU_SOURCE
 #include "standby.h"
 
-#include "../criu_cow_c/io_uring_filter.h"
+#include "../criu_cow_c/init/io_uring_filter.h"
 
 #include <errno.h>
 #include <fcntl.h>

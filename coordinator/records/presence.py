@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.procfs import our_space
 
 RUNNING_LOCK = "running"
-"""File beside a job's status, locked by its cw-init as long as that lives (criu_cow_c/init.c)."""
+"""File beside a job's status, locked by its cw-init as long as that lives (criu_cow_c/init/init.c)."""
 
 
 def space_of(pid: int) -> int:

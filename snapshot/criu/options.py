@@ -23,7 +23,7 @@ period of the kernel, 10-20 ms per process inside the pause."""
 
 
 def dump_environment(*, journal: int, flags: int, hold: int, links: int, images: int) -> dict[str, str]:
-    """The environment of a dumping criu, which configures our library (criu_cow_c/plugin.c).
+    """The environment of a dumping criu, which configures our library (criu_cow_c/dump/plugin.c).
 
     :param journal, flags, hold, links, images: descriptors.
     """

@@ -1,7 +1,7 @@
 """The image that names a job's orphans.
 
 criu knows one root. So it is shown the orphans as children of the root, and its images say so, too.
-Our libraries in criu read this image (criu_cow_c/orphans.h).
+Our libraries in criu read this image (criu_cow_c/base/orphans.h).
 """
 
 from __future__ import annotations

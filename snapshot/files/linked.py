@@ -5,9 +5,9 @@ sem.NAME and deletes the first name, which /proc keeps showing. Programs that re
 same, as do package managers that link their files out of a cache.
 
 criu would give such a file a link of its own, which is gone when the job resumes. Our library in criu makes
-none and records which file it was for (criu_cow_c/links.c). Here the file gets the name that it still has in
-the folder of the deleted one. If it has none and the job only reads it, the snapshot carries its bytes like
-those of a deleted file.
+none and records which file it was for (criu_cow_c/dump_fixes/unlinked_files.c). Here the file gets the name
+that it still has in the folder of the deleted one. If it has none and the job only reads it, the snapshot
+carries its bytes like those of a deleted file.
 
 On NFS a deleted file has a name (.nfsXXXX) as long as it is open, by which criu would link it. Its bytes are
 carried too, but are copied in the pause: the job may write it.

@@ -27,8 +27,8 @@ def mend_timer(timer: Any) -> bool:
 
     A periodic timer that has expired and was not read looks disarmed: criu would restore it that way, and it
     would never fire again. We arm it for its next period and keep the unread ticks. Our library in criu
-    rearms it before criu reads it (criu_cow_c/timers.c). That leaves periods shorter than the gap between
-    those two steps, and older snapshots.
+    rearms it before criu reads it (criu_cow_c/dump/timers.c). That leaves periods shorter than the gap
+    between those two steps, and older snapshots.
 
     For an absolute timer, the kernel reports the remaining time (fs/timerfd.c, timerfd_show). criu adds the
     whole seconds of the clock to that (criu/pie/restorer.c, timerfd_arm): it would fire up to a second early,

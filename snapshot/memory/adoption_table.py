@@ -1,4 +1,4 @@
-"""The table of steps that criu_cow_c/adopt.c carries out inside a restoring criu and its forks.
+"""The table of steps that criu_cow_c/restore/remap.c carries out inside a restoring criu and its forks.
 
 It is shared memory: rows of six 64-bit numbers, a header and then (kind, pid, from, to, bytes, detail).
 """

@@ -1,4 +1,4 @@
-"""The shadow journal, as the controller sees it; the C side is criu_cow_c/journal.h and the
+"""The shadow journal, as the controller sees it; the C side is criu_cow_c/base/journal.h and the
 format docs/internals/shadow-journal.md."""
 
 from __future__ import annotations

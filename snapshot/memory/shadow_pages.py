@@ -110,7 +110,8 @@ class ShadowPages:
         return held if alive else None
 
     def _free(self, shadow: int, owner: int, start: int, end: int) -> None:
-        # Once a job has ended, its cw-init kills shadows that it keeps finding awake (criu_cow_c/others.c).
+        # Once a job has ended, its cw-init kills shadows that it keeps finding awake
+        # (criu_cow_c/init/kill_all.c).
         with suppress(procfs.ProcessGoneError):
             if end - start >= _LEAST_FREED and procfs.read_stat(owner).state not in "ZX":
                 self._shadows.free(shadow, start, end)

@@ -1,10 +1,10 @@
 """The flags of mappings: known before the stop, given to criu, corrected from the shadow.
 
 criu needs the VmFlags of /proc/PID/smaps, and the kernel walks all page tables to show them. So they are read
-while the job runs and handed to criu as a table (criu_cow_c/vmflags.h). A mapping may have changed between
-that reading and the stop: the shadow is a copy of the stopped process with the same flags, and its smaps,
-read after the pause, is authoritative. We correct the image where possible; a change that a shadow can't
-follow loses the snapshot.
+while the job runs and handed to criu as a table (criu_cow_c/dump/vmflags.h). A mapping may have changed
+between that reading and the stop: the shadow is a copy of the stopped process with the same flags, and its
+smaps, read after the pause, is authoritative. We correct the image where possible; a change that a shadow
+can't follow loses the snapshot.
 """
 
 from __future__ import annotations

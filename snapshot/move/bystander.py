@@ -93,5 +93,5 @@ class Bystander:
                 if self._stopped:
                     with suppress(subprocess.TimeoutExpired):
                         rewinder.wait((self._limits.stop * self._limits.stop_tries).total_seconds())
-                rewinder.kill()  # harmless at any instant (criu_cow_c/rewind.h)
+                rewinder.kill()  # harmless at any instant (criu_cow_c/base/rewind.h)
             self._rewinder = None

@@ -1,7 +1,7 @@
 """What an arriving tree puts into the file system before the verdict, and how that is kept or undone.
 
 The source may share the file system, and may resume at any moment. So criu binds each unix socket in
-a folder beside its path (criu_cow_c/bind_aside.c), and the socket moves in after the verdict.
+a folder beside its path (criu_cow_c/restore/staged_bind.c), and the socket moves in after the verdict.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Multipath TCP sockets that criu can't take as TCP. criu_cow_c/mptcp.h says which ones it can, and why."""
+"""Multipath TCP sockets that criu can't take as TCP. criu_cow_c/dump_fixes/mptcp.h says which ones it can,
+and why."""
 
 from __future__ import annotations
 

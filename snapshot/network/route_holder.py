@@ -1,4 +1,4 @@
-"""Starting and talking to cw-routes (criu_cow_c/routes.c), which holds one tree's tables."""
+"""Starting and talking to cw-routes (criu_cow_c/tools/routes.c), which holds one tree's tables."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Offsets in a full log, whose end cw-init keeps replacing (criu_cow_c/init_log.c).
+"""Offsets in a full log, whose end cw-init keeps replacing (criu_cow_c/init/init_log.c).
 
 A reader's offset counts the dropped bytes too, so that it means the same after the next cut.
 """

@@ -36,8 +36,8 @@ class LogPipe:
 
 
 def of_root(pid: int) -> LogPipe | None:
-    """Of the tree with this root, if its parent is a cw-init that copies its output (criu_cow_c/init_log.h).
-    Anybody can take that name, so it must be root's, and outside containers."""
+    """Of the tree with this root, if its parent is a cw-init that copies its output
+    (criu_cow_c/init/init_log.h). Anybody can take that name, so it must be root's, and outside containers."""
     with suppress(procfs.ProcessGoneError, OSError):
         init = procfs.read_stat(pid).ppid
         base = procfs.PROC / str(init)

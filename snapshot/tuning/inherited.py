@@ -1,7 +1,7 @@
 """What a child inherits from a process, besides ids, environment and descriptors.
 
 A job that an agent starts is the agent's descendant, but must get these from whoever asked for it. cw-init
-sets them (criu_cow_c/init_identity.c).
+sets them (criu_cow_c/init/init_identity.c).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Connecting the unix sockets in criu's images, which criu dumped without their other ends.
 
-criu_cow_c/unix_peers.c has hidden those, and recorded them. A connection to a process outside the job stays
-as criu saw it: closed by the other end, with what the job had not read yet.
+criu_cow_c/dump_fixes/unix_peers.c has hidden those, and recorded them. A connection to a process outside the
+job stays as criu saw it: closed by the other end, with what the job had not read yet.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from tests.shared import shared
 
 SOURCES = Path(__file__).parents[2] / "criu_cow_c"
 HERE = Path(__file__).parent
-MASK = ("mask_scan.c", "mask_read.c", "mask_ranges.c", "old_kernel.c", "env.c")
+MASK = ("dump/mask_scan.c", "dump/mask_read.c", "dump/mask_ranges.c", "dump/old_kernel.c", "base/env.c")
 LARGE_FILES = ("-D_FILE_OFFSET_BITS=64",)
 """The names by which criu calls libc: pread64, open64."""
 SANITIZERS = ("-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-fno-omit-frame-pointer")
@@ -30,20 +30,22 @@ def drivers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """Programs that call single C parts, with sanitizers; and a target for them, without."""
     folder = tmp_path_factory.mktemp("drivers")
     return {
-        "shadow": build("shadow_driver", folder, "shadow.c", "inject.c", "journal.c", "tasks.c"),
+        "shadow": build(
+            "shadow_driver", folder, "dump/shadow.c", "base/inject.c", "base/journal.c", "base/tasks.c"
+        ),
         "mask": build("mask_driver", folder, *MASK, options=(*SANITIZERS, *LARGE_FILES)),
-        "links": build("links_driver", folder, "links.c", "env.c"),
-        "rewind": build("rewind_driver", folder, "rewind.c", "journal.c"),
-        "trap": build("trap_driver", folder, "pending_trap.c"),
+        "links": build("links_driver", folder, "dump_fixes/unlinked_files.c", "base/env.c"),
+        "rewind": build("rewind_driver", folder, "base/rewind.c", "base/journal.c"),
+        "trap": build("trap_driver", folder, "dump_fixes/pending_trap.c"),
         "vmflags": build(
             "vmflags_driver",
             folder,
-            "vmflags.c",
-            "timers.c",
-            "env.c",
-            "orphans.c",
-            "orphans_dump.c",
-            "tasks.c",
+            "dump/vmflags.c",
+            "dump/timers.c",
+            "base/env.c",
+            "base/orphans.c",
+            "dump_fixes/orphans_dump.c",
+            "base/tasks.c",
         ),
         "target": build("target", folder, options=("-lpthread",)),
     }
@@ -66,17 +68,17 @@ def programs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
     build(
         "cw-init",
         folder,
-        "init.c",
-        "init_identity.c",
-        "init_log.c",
-        "init_options.c",
-        "init_container.c",
-        "fresh_proc.c",
-        "io_uring_filter.c",
-        "others.c",
-        "safe_open.c",
-        "tasks.c",
+        "init/init.c",
+        "init/init_identity.c",
+        "init/init_log.c",
+        "init/init_options.c",
+        "init/init_container.c",
+        "base/fresh_proc.c",
+        "init/io_uring_filter.c",
+        "init/kill_all.c",
+        "init/safe_open.c",
+        "base/tasks.c",
     )
-    build("cw-keeper", folder, "keeper.c")
-    build("cw-ranks", folder, "ranks.c")
+    build("cw-keeper", folder, "guard/shadow_tracer.c")
+    build("cw-ranks", folder, "tools/ranks.c")
     return folder

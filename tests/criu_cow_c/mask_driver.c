@@ -8,7 +8,7 @@
  * "answered A walked W passed P reads-answered A reads-walked W end E".
  */
 #define _GNU_SOURCE
-#include "mask.h"
+#include "dump/mask.h"
 
 #include <fcntl.h>
 #include <inttypes.h>

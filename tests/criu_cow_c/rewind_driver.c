@@ -7,7 +7,7 @@
  *                                       signals BLOCKED CAUGHT
  */
 #define _GNU_SOURCE
-#include "rewind.h"
+#include "base/rewind.h"
 #include "seize.h"
 
 #include <fcntl.h>

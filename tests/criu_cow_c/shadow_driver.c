@@ -7,7 +7,7 @@
  */
 #define _GNU_SOURCE
 #include "seize.h"
-#include "shadow.h"
+#include "dump/shadow.h"
 
 #include <errno.h>
 #include <fcntl.h>

@@ -3,7 +3,7 @@
  * usage: vmflags_driver PID TABLE
  */
 #define _GNU_SOURCE
-#include "vmflags.h"
+#include "dump/vmflags.h"
 
 #include <fcntl.h>
 #include <stdio.h>

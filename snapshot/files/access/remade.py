@@ -1,8 +1,8 @@
 """The unix sockets and deleted files of a user's job, which criu makes by name, as that user.
 
-criu_cow_c/as_user.c switches its credentials for these calls. Here the images are fitted to what a user can
-make. A job may hold a deleted file that its owner can't recreate, such as a library that was updated: that
-comes back in another folder, since nobody needs its name.
+criu_cow_c/restore/as_user.c switches its credentials for these calls. Here the images are fitted to what a
+user can make. A job may hold a deleted file that its owner can't recreate, such as a library that was
+updated: that comes back in another folder, since nobody needs its name.
 """
 
 from __future__ import annotations

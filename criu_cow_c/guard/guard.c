@@ -1,0 +1,394 @@
+/* cw-guard: resumes a job if the process that stopped it dies.
+ *
+ *   cw-guard --log FILE FOLDER    watch; started before the first SIGSTOP
+ *   cw-guard --now FOLDER         the process has died, or criu has: repair now
+ *   cw-guard --silence TABLE PID...  end the connections that a move has locked, without a packet
+ *
+ * FOLDER is the work folder of a take or restore. Its file `guard` records the operation's state
+ * (docs/internals/guard.md). The operation removes the folder when it finishes, that file last. The guard
+ * writes "ready" to stdout once it is watching. It acts if the file still exists when stdin closes or the
+ * deadline passes. In an overlong pause it also acts as soon as the heartbeat (a byte on stdin) stops. A
+ * process that wakes up later reads "acted" on stdout. The guard logs to FILE, or to stdout.
+ *
+ * Exit status: 0 nothing was left or all is repaired, 1 the job may have been harmed, 2 failed.
+ */
+#define _GNU_SOURCE
+#include "../base/connections.h"
+#include "operation_log.h"
+#include "repair.h"
+#include "../base/nft_tables.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <limits.h>
+#include <poll.h>
+#include <sched.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/file.h>
+#include <sys/mman.h>
+#include <sys/socket.h>
+#include <sys/stat.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+enum { OK = 0, HARMED = 1, FAILED = 2 };
+
+/* The principal's fate. */
+enum fate { DONE, GONE, LATE, SILENT };
+
+/* How we watch it during an overlong pause. A brief stop may only mean that it is being traced. */
+enum { LOOK_MS = 50, STOPPED_MS = 200, SILENT_MS = 1000 };
+
+static int64_t now_ms(void)
+{
+	struct timespec t;
+
+	clock_gettime(CLOCK_MONOTONIC, &t);
+	return (int64_t)t.tv_sec * 1000 + t.tv_nsec / 1000000;
+}
+
+static void nap(void)
+{
+	struct timespec time = { .tv_nsec = 2000000 };
+
+	nanosleep(&time, NULL);
+}
+
+/* Time without a heartbeat. Time when the whole machine was paused does not count: we were paused too. */
+struct silence {
+	int64_t looked, stopped, silent;
+};
+
+/* Whether the principal is unresponsive during an overlong pause. */
+static int does_nothing(const struct cw_plan *plan, struct silence *time)
+{
+	struct cw_stat stat;
+	int64_t now = now_ms(), passed = time->looked ? now - time->looked : 0;
+
+	time->looked = now;
+	if (passed > 2 * LOOK_MS)
+		passed = 2 * LOOK_MS;
+	time->silent += passed;
+	int stopped = !cw_stat(plan->principal.pid, &stat) && (stat.state == 'T' || stat.state == 't');
+	time->stopped = stopped ? time->stopped + passed : 0;
+	/* With GPUs it waits for helpers that have limits of their own. */
+	return time->stopped >= STOPPED_MS || (time->silent >= SILENT_MS && !plan->gpus);
+}
+
+/* Wait until the principal exits, misses its deadline, or is unresponsive during an overlong pause. */
+static enum fate watch(const char *folder, struct cw_plan *plan)
+{
+	struct pollfd wait = { .fd = STDIN_FILENO, .events = POLLIN };
+	struct silence silence = { 0 };
+
+	for (;;) {
+		int64_t now = now_ms(), left = 60000;
+		if (plan->deadline_ms && now >= plan->deadline_ms)
+			return LATE;
+		if (plan->deadline_ms && plan->deadline_ms - now < left)
+			left = plan->deadline_ms - now;
+		if (plan->pause_ms && now < plan->pause_ms)
+			left = plan->pause_ms - now < left ? plan->pause_ms - now : left;
+		else if (plan->pause_ms && does_nothing(plan, &silence))
+			return SILENT;
+		else if (plan->pause_ms)
+			left = LOOK_MS;
+		int ready = poll(&wait, 1, (int)left);
+		if (ready < 0 && errno != EINTR)
+			return GONE;
+		if (ready <= 0)
+			continue;
+		char byte;
+		/* A byte is a heartbeat, and may mean that the plan changed. */
+		int ended = read(STDIN_FILENO, &byte, 1) != 1;
+		memset(&silence, 0, sizeof(silence));
+		if (cw_plan_read(folder, plan) && errno == ENOENT)
+			return DONE;
+		if (ended)
+			return GONE;
+	}
+}
+
+static void end_principal(const struct cw_plan *plan)
+{
+	/* No tree means that nothing has started. The principal was interrupted while starting us; wait for
+	 * it to clean up. */
+	if (!plan->root.pid || !cw_is(plan->principal.pid, plan->principal.starttime))
+		return;
+	/* It must not wake up and assume that the job stayed paused. */
+	printf("ended %d, which did not let the job go on in time\n", plan->principal.pid);
+	kill(plan->principal.pid, SIGKILL);
+	while (cw_is(plan->principal.pid, plan->principal.starttime))
+		nap();
+}
+
+/* Cut the principal's connections to criu, which then aborts as if the principal had died. Returns 0 if the
+ * principal may stay alive. */
+static int silence_principal(const struct cw_plan *plan)
+{
+	int pidfd = (int)syscall(SYS_pidfd_open, plan->principal.pid, 0), failed = pidfd < 0;
+
+	for (int i = 0; !failed && i < plan->sockets; i++) {
+		struct stat stat;
+		int sock = (int)syscall(SYS_pidfd_getfd, pidfd, plan->socket[i].fd, 0);
+		if (sock < 0) {
+			failed = errno != EBADF; /* it has closed it */
+			continue;
+		}
+		if (!fstat(sock, &stat) && stat.st_ino == plan->socket[i].inode)
+			shutdown(sock, SHUT_RDWR);
+		close(sock);
+	}
+	if (pidfd >= 0)
+		close(pidfd);
+	return failed;
+}
+
+/* Take over the job from a stopped or hung principal. It may wake up at any moment and must know that it has
+ * lost control. We notify it first, and it checks before each action on the job. */
+static void take_over(const struct cw_plan *plan, int told)
+{
+	static const char acted[] = "acted\n";
+
+	if (plan->gpus || write(told, acted, sizeof(acted) - 1) < 0 || silence_principal(plan)) {
+		end_principal(plan);
+		return;
+	}
+	printf("took the job from %d, which was stopped or hung in a pause that was too long\n", plan->principal.pid);
+}
+
+/* The criu that was started leads a process group. A stopped member cannot abort. */
+static int criu_lives(const struct cw_plan *plan)
+{
+	struct cw_pids all = { 0 };
+	struct cw_stat stat;
+	int alive = 0;
+
+	if (!plan->criu.pid || cw_everybody(&all))
+		return 0;
+	for (size_t i = 0; i < all.count; i++) {
+		if (cw_stat(all.pid[i], &stat) || stat.pgrp != plan->criu.pid || stat.state == 'Z' ||
+		    stat.state == 'X' || stat.starttime < plan->criu.starttime)
+			continue;
+		alive = 1;
+		if (stat.state == 'T')
+			kill(all.pid[i], SIGCONT);
+	}
+	cw_pids_free(&all);
+	return alive;
+}
+
+/* criu aborts by itself when its principal is gone. Returns whether it had to be killed. */
+static int wait_for_criu(const struct cw_plan *plan)
+{
+	int64_t limit = now_ms() + plan->give_up_ms;
+	int killed = 0;
+
+	while (criu_lives(plan)) {
+		if (now_ms() > limit) {
+			killed = 1;
+			kill(-plan->criu.pid, SIGKILL);
+		}
+		nap();
+	}
+	if (killed)
+		printf("killed criu, which did not give up in time: the job may be harmed\n");
+	return killed;
+}
+
+static void delete_named(const struct cw_plan *plan, const char *name)
+{
+	if (!name[0])
+		return;
+	if (plan->netns >= 0 && setns(plan->netns, CLONE_NEWNET)) {
+		printf("can't enter the job's network namespace: %s\n", strerror(errno));
+		return;
+	}
+	if (plan->restore && plan->lock_table[0])
+		cw_connections_end(name); /* they would speak to peers that live on */
+	if (!cw_table_delete(name))
+		printf("deleted table inet %s\n", name);
+}
+
+static void delete_table(const struct cw_plan *plan, const char *id)
+{
+	char name[64];
+
+	/* criu truncates the name to 31 characters, "inet " included (criu/netfilter.c, table[32]). */
+	snprintf(name, sizeof(name), "CRIU-%.21s", id);
+	if (id[0])
+		delete_named(plan, name);
+}
+
+static void let_go(const struct cw_plan *plan, const struct cw_pids *tree)
+{
+	struct cw_stat stat;
+
+	for (size_t i = tree->count; i-- > 0;) {
+		if (cw_plan_stopped_before(plan, tree->pid[i]) || cw_stat(tree->pid[i], &stat))
+			continue;
+		if (stat.state == 'T' && !kill(tree->pid[i], SIGCONT))
+			printf("continued %d\n", tree->pid[i]);
+	}
+}
+
+/* Returns whether a task could not be repaired. */
+static int repair_from_journal(const struct cw_plan *plan, struct cw_pids *tree, int lives)
+{
+	struct cw_journal journal;
+
+	if (plan->journal < 0 || cw_journal_map(plan->journal, &journal))
+		return 0; /* nothing was injected yet */
+	int harmed = cw_repair_tasks(&journal, plan->space, plan->criu.starttime, tree) < 0;
+	/* List the tree again, without the killed processes. */
+	tree->count = 0;
+	harmed |= lives && cw_plan_tree(plan, tree);
+	journal.head->criu_run_id[sizeof(journal.head->criu_run_id) - 1] = 0;
+	if (!plan->went)
+		delete_table(plan, journal.head->criu_run_id);
+	cw_journal_unmap(&journal);
+	return harmed;
+}
+
+static int repair_take(const char *folder, struct cw_plan *plan)
+{
+	struct cw_pids tree = { 0 };
+	int harmed = wait_for_criu(plan);
+	/* A job that has ended may have left shadows and a table. */
+	int lives = cw_is(plan->root.pid, plan->root.starttime);
+
+	if (lives && cw_plan_tree(plan, &tree))
+		return FAILED;
+	harmed |= repair_from_journal(plan, &tree, lives);
+	if (!plan->went)
+		delete_named(plan, plan->lock_table);
+	if (lives && !plan->went) {
+		/* criu leaves these only if it did not exit by itself. */
+		if (cw_clear_tcp_repair(&tree) > 0)
+			harmed = 1;
+		harmed |= cw_repair_sve(folder, &tree) < 0;
+		cw_remove_link_remaps(&tree);
+		let_go(plan, &tree);
+	}
+	cw_pids_free(&tree);
+	return harmed && lives ? HARMED : OK;
+}
+
+/* Killing a restored tree's init kills the whole tree, including criu. */
+static int repair_restore(struct cw_plan *plan)
+{
+	if (plan->went)
+		return OK;
+	if (cw_is(plan->root.pid, plan->root.starttime)) {
+		struct cw_pids tree = { 0 };
+		if (plan->lock_table[0] && !cw_tree(plan->root.pid, &tree))
+			cw_set_tcp_repair(&tree);
+		cw_pids_free(&tree);
+		printf("ended the half-made tree below %d\n", plan->root.pid);
+		kill(plan->root.pid, SIGKILL);
+		while (cw_is(plan->root.pid, plan->root.starttime))
+			nap();
+	}
+	delete_table(plan, plan->table);
+	delete_named(plan, plan->lock_table);
+	return OK;
+}
+
+static int put_right(const char *folder, struct cw_plan *plan)
+{
+	char path[PATH_MAX];
+
+	/* The principal may have begun a repair before it was stopped: one at a time. */
+	snprintf(path, sizeof(path), "%s/guard", folder);
+	int lock = open(path, O_RDONLY | O_CLOEXEC);
+	if (lock >= 0)
+		flock(lock, LOCK_EX);
+	/* Pick up the latest lines. */
+	int outcome = FAILED;
+	if (!cw_plan_read(folder, plan))
+		outcome = plan->restore ? repair_restore(plan) : repair_take(folder, plan);
+	else if (errno == ENOENT)
+		outcome = OK;
+	if (lock >= 0)
+		close(lock);
+	return outcome;
+}
+
+/* Write nothing to disk until the job runs: the disk may be what hangs. */
+static int copy_text(int from, int to)
+{
+	char block[1 << 12];
+	ssize_t n;
+
+	for (off_t at = 0; (n = pread(from, block, sizeof(block), at)) > 0; at += n)
+		if (write(to, block, (size_t)n) != n)
+			return -1;
+	return n < 0 ? -1 : 0;
+}
+
+static int stand_guard(const char *folder, const char *log_path, struct cw_plan *plan)
+{
+	mlockall(MCL_CURRENT | MCL_FUTURE);
+	umask(077); /* logs reveal the job's files and peers */
+	int log = open(log_path, O_WRONLY | O_CREAT | O_APPEND | O_NOFOLLOW | O_CLOEXEC, 0600);
+	int text = memfd_create("guard.log", MFD_CLOEXEC), told = fcntl(STDOUT_FILENO, F_DUPFD_CLOEXEC, 3);
+	if (log < 0 || text < 0 || told < 0)
+		return FAILED;
+	printf("ready\n");
+	if (dup2(text, STDOUT_FILENO) < 0)
+		return FAILED;
+	enum fate fate = watch(folder, plan);
+	if (fate == DONE)
+		return OK;
+	if (fate == SILENT)
+		take_over(plan, told);
+	else
+		end_principal(plan);
+	/* The principal held this until now, and a sleeping one still does. `doctor --fix` takes it too. */
+	int lock = open(folder, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+	if (lock >= 0)
+		flock(lock, fate == SILENT && cw_is(plan->principal.pid, plan->principal.starttime) ? LOCK_EX | LOCK_NB :
+											      LOCK_EX);
+	int outcome = put_right(folder, plan);
+	if (!plan->restore && outcome != FAILED)
+		cw_plan_went(folder);
+	copy_text(text, log);
+	cw_plan_keep_logs(folder, log_path);
+	cw_plan_remove_folder(folder);
+	return outcome;
+}
+
+int main(int argc, char **argv)
+{
+	struct cw_plan plan = CW_PLAN_NONE;
+	int now = argc == 3 && !strcmp(argv[1], "--now");
+
+	if (argc >= 3 && !strcmp(argv[1], "--silence")) {
+		for (char **pid = argv + 3; *pid; pid++)
+			cw_set_tcp_repair(&(struct cw_pids){ .pid = &(pid_t){ atoi(*pid) }, .count = 1 });
+		cw_connections_end(argv[2]);
+		return OK;
+	}
+	if (!now && (argc != 4 || strcmp(argv[1], "--log"))) {
+		fprintf(stderr, "usage: cw-guard --now FOLDER | --log FILE FOLDER\n");
+		return FAILED;
+	}
+	const char *folder = argv[argc - 1];
+	setvbuf(stdout, NULL, _IOLBF, 0);
+	/* Ctrl-C is meant for the command; a repair is not left half done. */
+	for (const int *s = (int[]){ SIGHUP, SIGINT, SIGTERM, SIGPIPE, 0 }; *s; s++)
+		signal(*s, SIG_IGN);
+	if (cw_plan_read(folder, &plan)) {
+		if (now && errno == ENOENT)
+			return OK; /* another process got there first */
+		fprintf(stderr, "cw-guard: %s/guard: %s\n", folder, strerror(errno));
+		return FAILED;
+	}
+	if (chdir("/"))
+		return FAILED;
+	return now ? put_right(folder, &plan) : stand_guard(folder, argv[2], &plan);
+}

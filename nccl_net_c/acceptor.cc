@@ -1,0 +1,164 @@
+#include "acceptor.h"
+
+#include <errno.h>
+#include <linux/filter.h>
+#include <sys/epoll.h>
+#include <sys/resource.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <cstring>
+#include <stdexcept>
+
+#include "host.h"
+#include "auth.h"
+
+namespace cwsnap {
+namespace {
+
+constexpr int64_t kGuestPatience = 5000;
+constexpr rlim_t kMostGuests = 4096;
+
+// The descriptors are the job's, and anybody can connect.
+size_t most_guests() {
+  rlimit descriptors{};
+  getrlimit(RLIMIT_NOFILE, &descriptors);
+  return std::clamp<rlim_t>(descriptors.rlim_cur / 4, 1, kMostGuests);
+}
+
+}  // namespace
+
+void Door::open() {
+  if (fd_ >= 0) {
+    const int none = 0;
+    setsockopt(fd_, SOL_SOCKET, SO_DETACH_FILTER, &none, sizeof none);
+    return;
+  }
+  Address any = host_.nics[0].address;
+  // The wildcard address of our NICs' family: the NICs may change after a restore.
+  std::fill(any.begin() + (SocketAddress(any, 0).family() == AF_INET ? 12 : 0), any.end(), 0);
+  SocketAddress address(any, port_);
+  fd_ = socket(address.family(), SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
+  const int on = 1;
+  setsockopt(fd_, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
+  if (fd_ < 0 || bind(fd_, address.get(), address.size) || listen(fd_, SOMAXCONN) ||
+      getsockname(fd_, reinterpret_cast<sockaddr*>(&address.storage), &address.size)) {
+    const std::string why = std::strerror(errno);
+    if (fd_ >= 0) ::close(fd_);
+    fd_ = -1;
+    throw std::runtime_error("can't listen on port " + std::to_string(port_) + ": " + why);
+  }
+  port_ = ntohs(reinterpret_cast<sockaddr_in*>(&address.storage)->sin_port);  // at the same place for IPv6
+  host_.loop.watch(fd_, EPOLLIN, this);
+}
+
+void Door::close() {
+  guests_.clear();
+  if (fd_ >= 0) host_.loop.close(fd_);
+  fd_ = -1;
+}
+
+void Door::rest() {
+  sock_filter nothing{BPF_RET | BPF_K, 0, 0, 0};
+  const sock_fprog filter{1, &nothing};
+  if (setsockopt(fd_, SOL_SOCKET, SO_ATTACH_FILTER, &filter, sizeof filter)) return close();
+  ready(0);  // drain the backlog: no connection may remain
+  guests_.clear();
+}
+
+void Door::ready(uint32_t) {
+  for (;;) {
+    SocketAddress local(Address{}, 0), remote(Address{}, 0);
+    const int fd = host_.loop.accept(fd_, SOCK_NONBLOCK, this);
+    if (fd < 0) return;
+    int nic = -1;
+    if (!getsockname(fd, reinterpret_cast<sockaddr*>(&local.storage), &local.size) &&
+        !getpeername(fd, reinterpret_cast<sockaddr*>(&remote.storage), &remote.size))
+      nic = host_.nic_with(address_of(local.get()));
+    if (nic < 0) {  // a NIC that isn't ours to use
+      ::close(fd);
+      continue;
+    }
+    // The oldest makes room, so that silent connections can't keep peers out. A peer would dial again.
+    if (guests_.size() >= most_guests()) turn_away(*guests_.front().lane, "");
+    // Replies leave through the NIC that the peer connected to, whatever the routes say.
+    const std::string& name = host_.nics[nic].name;
+    setsockopt(fd, SOL_SOCKET, SO_BINDTODEVICE, name.data(), name.size());
+    Guest guest{std::make_unique<TcpLane>(host_.loop, host_.settings, 0, this), now_ms(),
+                address_of(remote.get()), {}};
+    fill_random(guest.nonce, kNonceBytes);
+    guest.lane->adopt(fd);
+    guest.lane->nic = nic;
+    Frame greeting;
+    greeting.kind = Kind::Greeting;
+    greeting.length = kNonceBytes;
+    guest.lane->say(greeting, guest.nonce);
+    guests_.push_back(std::move(guest));
+  }
+}
+
+std::vector<Door::Guest>::iterator Door::find(const Lane& lane) {
+  return std::find_if(guests_.begin(), guests_.end(),
+                      [&](const Guest& one) { return one.lane.get() == &lane; });
+}
+
+void Door::lost(Lane& lane, Loss) {
+  const auto guest = find(lane);
+  if (guest == guests_.end()) return;
+  host_.loop.retire(std::move(guest->lane));
+  guests_.erase(guest);
+}
+
+void Door::turn_away(Lane& lane, const std::string& why) {
+  if (!why.empty()) warn("refused a connection: " + why);
+  lane.drop();
+  lost(lane, Loss::Broken);
+}
+
+void Door::tick(int64_t now) {
+  for (size_t i = guests_.size(); i-- > 0;)
+    if (now - guests_[i].since > kGuestPatience) turn_away(*guests_[i].lane, "");
+}
+
+void Door::arrived(Lane& lane, const Frame& frame, const uint8_t* words) {
+  const auto guest = find(lane);
+  if (frame.kind != Kind::Hello || frame.length != kMostWords || frame.lane >= kMostLanes)
+    return turn_away(lane, "it does not speak our protocol");
+  const Introduction who{frame.message, frame.offset, frame.total, frame.lane};
+  uint8_t proof[kProofBytes];
+  prove(host_.settings.key, "hello", who, guest->nonce, words, proof);
+  if (!same(proof, words + kNonceBytes)) return turn_away(lane, "it does not know the key of this job");
+
+  Receiver* receiver = host_.receiver(who.comm);
+  const auto listener = listeners_.find(who.listener);
+  if (receiver ? receiver->error() != abi::kSuccess
+               : listener == listeners_.end() || host_.has_closed(who.comm)) {
+    Frame gone;
+    gone.kind = Kind::Gone;
+    gone.message = host_.had_received(who.comm);
+    lane.say(gone);
+    return turn_away(lane, "");
+  }
+  const bool first = !receiver;
+  if (first) {
+    receiver = new Receiver(host_, who.comm, listener->second->device);
+    host_.add(receiver);
+  }
+  Frame welcome;
+  welcome.kind = Kind::Welcome;
+  welcome.length = kProofBytes;
+  prove(host_.settings.key, "welcome", who, guest->nonce, words, proof);
+  lane.say(welcome, proof);
+  lane.number = frame.lane;
+  lane.generation = who.generation;
+  Guest joining = std::move(*guest);
+  guests_.erase(guest);
+  receiver->join(std::move(joining.lane), joining.address, static_cast<uint16_t>(frame.tag));
+  if (first) {
+    const std::lock_guard lock(listener->second->mutex);
+    listener->second->waiting.push_back(receiver);
+  }
+}
+
+}  // namespace cwsnap
