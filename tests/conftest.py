@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -35,7 +36,23 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+@cache
+def start_grpc_threads() -> object:
+    """Start gRPC's threads in this network namespace, and return the channel that keeps them running.
+
+    Some tests move the main thread into other namespaces. Threads that gRPC started from there, after a
+    fork or after its last channel closed, would stay there and reach no agent in later tests.
+    """
+    with pytest.MonkeyPatch.context() as only_here:  # the commands under test keep gRPC's defaults
+        only_here.setenv("GRPC_ENABLE_FORK_SUPPORT", "0")
+        only_here.setenv("GRPC_VERBOSITY", "ERROR")
+        import grpc
+
+        return grpc.insecure_channel("unix:/nonexistent")
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    start_grpc_threads()
     # A script's `&` ignores SIGINT, and the commands that tests interrupt would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     name = config.getoption("--criu-variant")

@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import timedelta
 from ipaddress import ip_address
 from pathlib import Path
@@ -17,6 +18,7 @@ from cw_snapshot.snapshot.guard import Guard, put_right
 from cw_snapshot.snapshot.kernel import nft
 from cw_snapshot.snapshot.network import lock, old_addresses, socket_peers
 from cw_snapshot.snapshot.work_folder import WorkFolder
+from tests.mover import on
 
 pytestmark = pytest.mark.root
 _CLONE_NEWNET = 0x40000000
@@ -112,3 +114,13 @@ def test_a_spared_udp_port_is_not_redirected() -> None:
         decider.settimeout(30)
         asker.sendto(b"x", decider.getsockname())
         assert decider.recv(1) == b"x"
+
+
+def test_a_fork_in_another_namespace_leaves_no_thread_of_the_tests_there() -> None:
+    """gRPC restarts its threads after a fork, unless `start_grpc_threads` has told it not to."""
+    with on(None):
+        foreign = Path("/proc/thread-self/ns/net").readlink()
+        subprocess.run(["true"], preexec_fn=os.getpid, check=True)
+    for task in Path("/proc/self/task").iterdir():
+        with suppress(FileNotFoundError):
+            assert (task / "ns/net").readlink() != foreign
