@@ -52,6 +52,7 @@ COMMANDS = {
 class CommandInterruptedError(CwError):
     """interrupted"""
 
+    code = "command-interrupted"
     exit_code = ExitCode.ABORTED
 
 

@@ -41,6 +41,7 @@ class TargetKeyNeededError(CwError):
     Fix: name the file that holds its passphrase with --to-passphrase-file, or a key file with --to-key-file.
     """
 
+    code = "target-key-needed"
     exit_code = ExitCode.INTEGRITY
 
 

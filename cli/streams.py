@@ -22,6 +22,8 @@ class OutputLostError(CwError):
     Fix: redirect the output or free some space, then run the command again.
     """
 
+    code = "output-lost"
+
 
 class _Sink(io.FileIO):
     """A descriptor whose writes never fail: it keeps the first error and discards later output."""

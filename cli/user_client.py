@@ -39,6 +39,7 @@ class NoAgentError(CwError):
     Fix: use sudo, or ask an administrator to start `cw-snapshot agent --user-socket {path}`.
     """
 
+    code = "no-agent"
     exit_code = ExitCode.NOT_PERMITTED
 
 
@@ -48,6 +49,7 @@ class AgentHungUpError(CwError):
     Fix: `cw-snapshot status` shows what became of a take or restore. Then try again.
     """
 
+    code = "agent-hung-up"
     exit_code = ExitCode.ABORTED
 
 

@@ -34,6 +34,7 @@ class OnlyForRootError(CwError):
     Fix: do without it, or use sudo. docs/users.md lists what the agent does for ordinary users.
     """
 
+    code = "only-for-root"
     exit_code = ExitCode.NOT_PERMITTED
 
 

@@ -20,6 +20,7 @@ class NothingToWaitForError(CwError):
     Fix: `cw-snapshot ps --all` lists jobs, `cw-snapshot status --all` operations.
     """
 
+    code = "nothing-to-wait-for"
     exit_code = ExitCode.NOT_FOUND
 
 

@@ -29,6 +29,7 @@ class LimitsTooLowError(CwError):
     and LimitFSIZE= of its service.
     """
 
+    code = "limits-too-low"
     exit_code = ExitCode.REFUSED
 
 

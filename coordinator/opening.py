@@ -27,6 +27,7 @@ class BadKeyFileError(CwError):
     Fix: name a readable file; `head -c 32 /dev/urandom >FILE` makes a new key file.
     """
 
+    code = "bad-key-file"
     exit_code = ExitCode.USAGE
 
 

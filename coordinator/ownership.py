@@ -29,6 +29,7 @@ class UntrustedPathError(CwError):
     Fix: use a path that only root can write. If you trust what is there, `chown -h root` and `chmod go-w` it.
     """
 
+    code = "untrusted-path"
     exit_code = ExitCode.NOT_PERMITTED
 
 

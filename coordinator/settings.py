@@ -48,6 +48,7 @@ class SettingsError(CwError):
     Fix: see docs/settings.md for the names and values.
     """
 
+    code = "settings"
     exit_code = ExitCode.USAGE
 
 

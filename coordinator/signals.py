@@ -18,6 +18,7 @@ _received: list[str] = []
 class InterruptedBySignalError(CwError):
     """Interrupted by {name}."""
 
+    code = "interrupted-by-signal"
     exit_code = ExitCode.ABORTED
 
 

@@ -35,6 +35,7 @@ class BusyError(CwError):
     `cw-snapshot abort latest:{job}` aborts it.
     """
 
+    code = "busy"
     exit_code = ExitCode.REFUSED
 
 
@@ -44,6 +45,7 @@ class NotPermittedError(CwError):
     Fix: run it with sudo; the snapshots of a job are as secret as its memory.
     """
 
+    code = "not-permitted"
     exit_code = ExitCode.NOT_PERMITTED
 
 
@@ -54,6 +56,7 @@ class NoStateDirError(CwError):
     space, repair the directory, or choose another with --state-dir or CW_SNAPSHOT_STATE_DIR.
     """
 
+    code = "no-state-dir"
     exit_code = ExitCode.USAGE
 
 
@@ -63,6 +66,7 @@ class StateDamagedError(CwError):
     Fix: move it aside; a running job can then still be taken with `take --pid`.
     """
 
+    code = "state-damaged"
     exit_code = ExitCode.INTEGRITY
 
 

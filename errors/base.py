@@ -7,7 +7,7 @@ import inspect
 import re
 from collections.abc import Sequence
 from enum import IntEnum
-from typing import Any, ClassVar
+from typing import Any
 
 
 class ExitCode(IntEnum):
@@ -67,7 +67,10 @@ class CwError(Exception):
     # begins with "Fix:" the fix, anything else is for readers of the code. `evidence` are the
     # facts that led to it (pid, descriptor, path), one per line.
 
-    exit_code: ClassVar[ExitCode] = ExitCode.INTERNAL
+    code: str = "cw"
+    """The stable name of this kind of error in JSON output, such as `snapshot-not-found`. Every subclass
+    states its own, so that renaming the class breaks no script."""
+    exit_code: ExitCode = ExitCode.INTERNAL
 
     def __init__(self, *, evidence: Sequence[str] = (), **fields: Any) -> None:
         paragraphs = [" ".join(p.split()) for p in inspect.cleandoc(type(self).__doc__ or "").split("\n\n")]
@@ -77,12 +80,6 @@ class CwError(Exception):
         self.message = paragraphs[0].format(**fields)
         self.fix = fixes[0].format(**fields) if fixes else ""
         super().__init__(self.message)
-
-    @property
-    def code(self) -> str:
-        """Name of this kind of error in JSON output, for example `snapshot-not-found`."""
-        name = type(self).__name__.removesuffix("Error")
-        return re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "-", name).lower()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle without calling the constructor, whose arguments differ from class to class."""
@@ -114,12 +111,16 @@ class InternalError(CwError):
     Fix: report it; `cw-snapshot report latest` bundles the diagnostics of a take or restore.
     """
 
+    code = "internal"
+
 
 class SystemFailedError(CwError):
     """The system refused: {why}.
 
     Fix: address that error. Set CW_SNAPSHOT_TRACEBACK=1 to see where it happened.
     """
+
+    code = "system-failed"
 
     def __init__(self, error: OSError) -> None:
         paths = [str(path) for path in (error.filename, error.filename2) if path is not None]
@@ -138,10 +139,13 @@ class NativePartsMissingError(CwError):
     on PYTHONPATH is not enough.
     """
 
+    code = "native-parts-missing"
+
 
 class UsageError(CwError):
     """{what}"""
 
+    code = "usage"
     exit_code = ExitCode.USAGE
 
 
@@ -153,6 +157,7 @@ class LimitError(CwError):
     docs/limits.md lists every limit under this `name`.
     """
 
+    code = "limit"
     exit_code = ExitCode.REFUSED
 
     def __init__(self, name: str, allowed: str, found: str, fix: str) -> None:

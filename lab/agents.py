@@ -34,6 +34,7 @@ class AgentNotStartedError(CwError):
     Fix: see its log.
     """
 
+    code = "agent-not-started"
     exit_code = ExitCode.ABORTED
 
 

@@ -37,6 +37,7 @@ class LabNotFoundError(CwError):
     `cw-snapshot lab up`.
     """
 
+    code = "lab-not-found"
     exit_code = ExitCode.NOT_FOUND
 
 
@@ -46,6 +47,7 @@ class NodeNotFoundError(CwError):
     Fix: name one of these.
     """
 
+    code = "node-not-found"
     exit_code = ExitCode.NOT_FOUND
 
 
@@ -55,6 +57,7 @@ class NodeKilledError(CwError):
     Fix: `cw-snapshot lab revive --lab {lab} {node}` starts it again.
     """
 
+    code = "node-killed"
     exit_code = ExitCode.REFUSED
 
 
@@ -64,6 +67,7 @@ class LabDiffersError(CwError):
     Fix: `cw-snapshot lab down --lab {lab}` first, or give the new one another name with --lab.
     """
 
+    code = "lab-differs"
     exit_code = ExitCode.REFUSED
 
 
@@ -73,6 +77,7 @@ class NoAddressesError(CwError):
     Fix: take labs down, or remove routes to these networks.
     """
 
+    code = "no-addresses"
     exit_code = ExitCode.REFUSED
 
 

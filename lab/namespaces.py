@@ -29,12 +29,16 @@ class IpFailedError(CwError):
     Fix: the lab needs root, iproute2, and a kernel with network namespaces, veth and bridges.
     """
 
+    code = "ip-failed"
+
 
 class NamespaceBusyError(CwError):
     """Processes in the lab's namespaces do not exit.
 
     Fix: they are in uninterruptible sleep; see /proc/PID/stack for what they wait for.
     """
+
+    code = "namespace-busy"
 
 
 def ip(*words: str) -> str:

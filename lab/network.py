@@ -26,6 +26,7 @@ class NoSuchNicError(CwError):
     Fix: name one of these. The management NIC can't be cut: agents live there.
     """
 
+    code = "no-such-nic"
     exit_code = ExitCode.USAGE
 
 

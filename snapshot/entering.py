@@ -33,6 +33,7 @@ class NamespaceChangedError(CwError):
     Fix: the job keeps changing namespaces; take it once it has finished starting.
     """
 
+    code = "namespace-changed"
     exit_code = ExitCode.ABORTED
 
 

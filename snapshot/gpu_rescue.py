@@ -31,6 +31,7 @@ class GpuHeldError(CwError):
     Fix: `kill -CONT` those that are stopped, and wait.
     """
 
+    code = "gpu-held"
     exit_code = ExitCode.REFUSED
 
 

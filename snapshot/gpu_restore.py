@@ -44,6 +44,7 @@ class GpuNotRestoredError(CwError):
     Fix: see the driver's answers; docs/gpu.md says what it needs.
     """
 
+    code = "gpu-not-restored"
     exit_code = ExitCode.ABORTED
 
 
@@ -53,6 +54,8 @@ class GpusDifferError(RestoreRefusedError):
     Fix: restore where the job gets as many GPUs as it had, of the same model and with enough free memory.
     """
 
+    code = "gpus-differ"
+
 
 class RdmaDevicesDifferError(RestoreRefusedError):
     """The job's RDMA devices are missing here, and NCCL keeps their names; nothing was started.
@@ -61,12 +64,16 @@ class RdmaDevicesDifferError(RestoreRefusedError):
     node's devices among its pods instead, or start the job with NCCL_IB_DISABLE=1.
     """
 
+    code = "rdma-devices-differ"
+
 
 class GpuDriverTooOldError(RestoreRefusedError):
     """The driver of this machine can't restore the job's memory to {gpus}; nothing was started.
 
     Fix: {fix}.
     """
+
+    code = "gpu-driver-too-old"
 
 
 def refuse_old_driver(*, other_gpus: bool) -> None:

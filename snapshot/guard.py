@@ -43,6 +43,7 @@ class NoGuardError(CwError):
     Fix: run `cw-snapshot doctor`; the job was not touched.
     """
 
+    code = "no-guard"
     exit_code = ExitCode.REFUSED
 
 
@@ -52,6 +53,7 @@ class JobHarmedError(CwError):
     Fix: watch it; if it fails, restore it from its last snapshot.
     """
 
+    code = "job-harmed"
     exit_code = ExitCode.HARMED
 
 
@@ -60,6 +62,8 @@ class RepairKilledError(JobHarmedError):
 
     Fix: `cw-snapshot doctor --fix` finishes the repair; until then the job may stay stopped.
     """
+
+    code = "repair-killed"
 
 
 class GuardActedError(CwError):
@@ -70,6 +74,7 @@ class GuardActedError(CwError):
     check whether a disk or this machine hung.
     """
 
+    code = "guard-acted"
     exit_code = ExitCode.ABORTED
 
 
@@ -257,6 +262,7 @@ class TreeBusyError(CwError):
     Fix: wait for it, then take again. Two takes would stop and change the same tasks.
     """
 
+    code = "tree-busy"
     exit_code = ExitCode.REFUSED
 
 

@@ -23,6 +23,7 @@ class InjectedCallFailedError(CwError):
     Fix: restore again, and let nothing signal or trace the job meanwhile.
     """
 
+    code = "injected-call-failed"
     exit_code = ExitCode.ABORTED
 
 

@@ -44,6 +44,7 @@ class PlaceholderUnusableError(CwError):
     Fix: start a new container whose command only waits (`sleep infinity`), and restore into that.
     """
 
+    code = "placeholder-unusable"
     exit_code = ExitCode.REFUSED
 
 

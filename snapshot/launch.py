@@ -45,6 +45,7 @@ class LaunchFailedError(CwError):
     CAP_SYS_ADMIN.
     """
 
+    code = "launch-failed"
     exit_code = ExitCode.USAGE
 
 
@@ -55,6 +56,7 @@ class CommandNotExecutedError(CwError):
     needs its interpreter and the executable bit, for the user of the job.
     """
 
+    code = "command-not-executed"
     exit_code = ExitCode.USAGE
 
 
@@ -64,6 +66,7 @@ class UnknownUserError(CwError):
     Fix: give `--user` a name or a uid from /etc/passwd.
     """
 
+    code = "unknown-user"
     exit_code = ExitCode.USAGE
 
 
@@ -73,6 +76,7 @@ class TasksNotStoppedError(CwError):
     Fix: report it with criu's log.
     """
 
+    code = "tasks-not-stopped"
     exit_code = ExitCode.ABORTED
 
 

@@ -29,6 +29,7 @@ class NotTrustedError(CwError):
     Fix: if you trust everyone who can write to this repository, use `restore --trust` (setting `trust`).
     """
 
+    code = "not-trusted"
     exit_code = ExitCode.REFUSED
 
 

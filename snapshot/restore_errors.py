@@ -14,6 +14,7 @@ class RestoreRefusedError(CwError):
     Fix: see each finding.
     """
 
+    code = "restore-refused"
     exit_code = ExitCode.REFUSED
 
 

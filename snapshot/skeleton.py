@@ -34,6 +34,7 @@ class PidTakenError(CwError):
     Fix: raise kernel.pid_max on the destination, or use `take --stop` and `restore --nodes`.
     """
 
+    code = "pid-taken"
     exit_code = ExitCode.ABORTED
 
 
@@ -44,6 +45,7 @@ class StrayTasksError(CwError):
     job with `cw-snapshot run`.
     """
 
+    code = "stray-tasks"
     exit_code = ExitCode.ABORTED
 
 

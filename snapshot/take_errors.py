@@ -11,6 +11,7 @@ class TreeChangedError(CwError):
     Fix: find out what resumes or kills the job's processes during the pause.
     """
 
+    code = "tree-changed"
     exit_code = ExitCode.ABORTED
 
 
@@ -20,6 +21,7 @@ class ShadowMakerFailedError(CwError):
     Fix: take again.
     """
 
+    code = "shadow-maker-failed"
     exit_code = ExitCode.ABORTED
 
 
@@ -30,4 +32,5 @@ class PauseExceededError(CwError):
     take again.
     """
 
+    code = "pause-exceeded"
     exit_code = ExitCode.LOST

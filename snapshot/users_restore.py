@@ -42,6 +42,7 @@ class RestoreNeedsRootError(CwError):
     Fix: ask an administrator to restore it. docs/users.md says what a job must avoid.
     """
 
+    code = "restore-needs-root"
     exit_code = ExitCode.NOT_PERMITTED
 
 

@@ -37,6 +37,7 @@ class UnsafeTmpfsError(CwError):
     Fix: `chown root /dev/shm && chmod 1777 /dev/shm`.
     """
 
+    code = "unsafe-tmpfs"
     exit_code = ExitCode.REFUSED
 
 

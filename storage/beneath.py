@@ -20,6 +20,7 @@ class StoreLinkError(StoreError):
     Fix: remove it, and let only root write the repository's directories.
     """
 
+    code = "store-link"
     exit_code = ExitCode.NOT_PERMITTED
 
 

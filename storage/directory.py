@@ -53,6 +53,8 @@ class StoreUnsuitableError(StoreError):
     Fix: use one that can rename files. If this is a mounted bucket, address it as `s3://BUCKET/PREFIX`.
     """
 
+    code = "store-unsuitable"
+
 
 class DirectoryBackend(Backend):
     """See the module, and :class:`Backend` for the contract."""

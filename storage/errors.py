@@ -19,6 +19,7 @@ class IntegrityError(CwError):
     Fix: `cw-snapshot repo verify` lists what else is damaged and which snapshots are intact.
     """
 
+    code = "integrity"
     exit_code = ExitCode.INTEGRITY
 
 
@@ -28,12 +29,16 @@ class ConfigDamagedError(IntegrityError):
     Fix: restore it from `spare/config` in the repository, or from a backup.
     """
 
+    code = "config-damaged"
+
 
 class CommitDamagedError(IntegrityError):
     """The commit {name} is damaged: {what}.
 
     Fix: use another snapshot of the job, and delete this one.
     """
+
+    code = "commit-damaged"
 
 
 class ManifestDamagedError(IntegrityError):
@@ -42,12 +47,16 @@ class ManifestDamagedError(IntegrityError):
     Fix: use another snapshot of the job; this one can't be restored.
     """
 
+    code = "manifest-damaged"
+
 
 class IndexDamagedError(IntegrityError):
     """The index {name} is damaged: {what}.
 
     Fix: `cw-snapshot repo repair-index` rebuilds it from the packs; this alone loses no snapshot.
     """
+
+    code = "index-damaged"
 
 
 class PackDamagedError(IntegrityError):
@@ -57,6 +66,8 @@ class PackDamagedError(IntegrityError):
     store the pack's data again. Until then, restore another snapshot.
     """
 
+    code = "pack-damaged"
+
 
 class KeyDamagedError(IntegrityError):
     """The key {name} is damaged: {what}.
@@ -65,12 +76,16 @@ class KeyDamagedError(IntegrityError):
     new one, and remove this one.
     """
 
+    code = "key-damaged"
+
 
 class TrashDamagedError(IntegrityError):
     """The trash entry {name} is damaged: {what}.
 
     Fix: `cw-snapshot repo prune` replaces it. Until then takes store everything again; nothing is lost.
     """
+
+    code = "trash-damaged"
 
 
 class ChunkDamagedError(IntegrityError):
@@ -81,12 +96,16 @@ class ChunkDamagedError(IntegrityError):
     snapshot.
     """
 
+    code = "chunk-damaged"
+
 
 class ChunkMissingError(IntegrityError):
     """{count} chunks that {name} needs are in no index; the first is {chunk}.
 
     Fix: `cw-snapshot repo repair-index`; if the chunks are still missing, use another snapshot.
     """
+
+    code = "chunk-missing"
 
 
 class StreamMissingError(IntegrityError):
@@ -95,12 +114,16 @@ class StreamMissingError(IntegrityError):
     Fix: the snapshot was written by another version or is not complete; use another one.
     """
 
+    code = "stream-missing"
+
 
 class ForeignObjectError(IntegrityError):
     """{name} belongs to the repository {found}, not to this one ({expected}).
 
     Fix: open the repository that it came from; objects can't be copied between repositories.
     """
+
+    code = "foreign-object"
 
 
 class UnsupportedFormatError(IntegrityError):
@@ -109,12 +132,16 @@ class UnsupportedFormatError(IntegrityError):
     Fix: use the version of cw-snapshot that wrote it, or a newer one.
     """
 
+    code = "unsupported-format"
+
 
 class ObjectMissingError(IntegrityError):
     """{name} is missing from {store}.
 
     Fix: `cw-snapshot repo verify` lists what else is missing and which snapshots are intact.
     """
+
+    code = "object-missing"
 
 
 class ObjectTooShortError(IntegrityError):
@@ -123,6 +150,8 @@ class ObjectTooShortError(IntegrityError):
     Fix: `cw-snapshot repo verify` lists what else is damaged and which snapshots are intact.
     """
 
+    code = "object-too-short"
+
 
 class ObjectUnreadableError(IntegrityError):
     """{name} in {store} can't be read: {what}.
@@ -130,6 +159,8 @@ class ObjectUnreadableError(IntegrityError):
     Fix: its disk or file server is failing; see `dmesg`. `cw-snapshot repo copy --all` saves what can be
     read.
     """
+
+    code = "object-unreadable"
 
 
 # --- keys -----------------------------------------------------------------------------------
@@ -142,6 +173,7 @@ class KeyNeededError(CwError):
     key file with --key-file or CW_SNAPSHOT_KEY_FILE.
     """
 
+    code = "key-needed"
     exit_code = ExitCode.INTEGRITY
 
 
@@ -151,6 +183,7 @@ class WrongKeyError(CwError):
     Fix: give the secret of one of its keys; without any of them it can't be read.
     """
 
+    code = "wrong-key"
     exit_code = ExitCode.INTEGRITY
 
 
@@ -161,6 +194,7 @@ class NotEncryptedError(CwError):
     an empty --passphrase-file or --key-file means none.
     """
 
+    code = "not-encrypted"
     exit_code = ExitCode.INTEGRITY
 
 
@@ -170,6 +204,7 @@ class KeyNotFoundError(CwError):
     Fix: `cw-snapshot repo key list` shows its keys.
     """
 
+    code = "key-not-found"
     exit_code = ExitCode.NOT_FOUND
 
 
@@ -179,6 +214,7 @@ class KeyInUseError(CwError):
     Fix: give the secret of the key you want to keep. If needed, run `cw-snapshot repo key add` first.
     """
 
+    code = "key-in-use"
     exit_code = ExitCode.REFUSED
 
 
@@ -188,6 +224,7 @@ class KeyNeededStillError(CwError):
     Fix: agree on who keeps which key; `cw-snapshot repo key list` shows the current keys.
     """
 
+    code = "key-needed-still"
     exit_code = ExitCode.REFUSED
 
 
@@ -200,6 +237,7 @@ class StoreError(CwError):
     Fix: see the evidence; retry when the store answers again.
     """
 
+    code = "store"
     exit_code = ExitCode.UNREACHABLE
 
 
@@ -209,12 +247,16 @@ class StoreUnreachableError(StoreError):
     Fix: check that it is mounted or running, and retry.
     """
 
+    code = "store-unreachable"
+
 
 class StoreFullError(StoreError):
     """The store {store} is full: {what}.
 
     Fix: free space or raise the quota, and retry. A partial write never counts as a snapshot.
     """
+
+    code = "store-full"
 
 
 class StoreReadOnlyError(StoreError):
@@ -223,6 +265,8 @@ class StoreReadOnlyError(StoreError):
     Fix: make its file system writable, or use another repository.
     """
 
+    code = "store-read-only"
+
 
 class StoreNotPermittedError(StoreError):
     """The store {store} refused: {what}.
@@ -230,6 +274,7 @@ class StoreNotPermittedError(StoreError):
     Fix: give this user read and write permission, or run as the repository's owner.
     """
 
+    code = "store-not-permitted"
     exit_code = ExitCode.NOT_PERMITTED
 
 
@@ -239,6 +284,8 @@ class StoreKeysError(StoreNotPermittedError):
     Fix: give the command and every agent AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE.
     """
 
+    code = "store-keys"
+
 
 class StoreDeniedError(StoreNotPermittedError):
     """The store {store} denied it: {what}.
@@ -247,12 +294,16 @@ class StoreDeniedError(StoreNotPermittedError):
     everything below the prefix.
     """
 
+    code = "store-denied"
+
 
 class StoreCertificateError(StoreError):
     """The store {store} showed a certificate that can't be trusted: {what}.
 
     Fix: name the file of its certificate authority with `ca=` in the address, or in AWS_CA_BUNDLE.
     """
+
+    code = "store-certificate"
 
 
 class BucketNotFoundError(StoreError):
@@ -261,6 +312,7 @@ class BucketNotFoundError(StoreError):
     Fix: create the bucket, or correct the address; cw-snapshot never creates buckets.
     """
 
+    code = "bucket-not-found"
     exit_code = ExitCode.NOT_FOUND
 
 
@@ -274,6 +326,7 @@ class RepositoryNotFoundError(CwError):
     `cw-snapshot repo init` only if there never was one.
     """
 
+    code = "repository-not-found"
     exit_code = ExitCode.NOT_FOUND
 
 
@@ -283,6 +336,7 @@ class RepositoryExistsError(CwError):
     Fix: use it as it is, or choose an empty location.
     """
 
+    code = "repository-exists"
     exit_code = ExitCode.USAGE
 
 
@@ -292,6 +346,7 @@ class SameRepositoryError(CwError):
     Fix: name another one with `--to`; `cw-snapshot repo init --repo URL` creates it.
     """
 
+    code = "same-repository"
     exit_code = ExitCode.USAGE
 
 
@@ -301,6 +356,7 @@ class UnsupportedUrlError(CwError):
     Fix: give a path to a directory, or `s3://BUCKET/PREFIX?endpoint=URL`, see docs/repository.md.
     """
 
+    code = "unsupported-url"
     exit_code = ExitCode.USAGE
 
 
@@ -311,6 +367,7 @@ class BadIdentityError(CwError):
     {longest} characters.
     """
 
+    code = "bad-identity"
     exit_code = ExitCode.USAGE
 
 
@@ -320,6 +377,7 @@ class SnapshotNotFoundError(CwError):
     Fix: `cw-snapshot list` shows all snapshots; latest:JOB means the newest of a job.
     """
 
+    code = "snapshot-not-found"
     exit_code = ExitCode.NOT_FOUND
 
 
@@ -329,6 +387,7 @@ class NameTakenError(CwError):
     Fix: choose another name; `cw-snapshot list` shows the names in use.
     """
 
+    code = "name-taken"
     exit_code = ExitCode.REFUSED
 
 
@@ -338,6 +397,7 @@ class SnapshotPinnedError(CwError):
     Fix: `cw-snapshot unpin` them first, or give `--force`.
     """
 
+    code = "snapshot-pinned"
     exit_code = ExitCode.REFUSED
 
 
@@ -347,6 +407,7 @@ class SeveralOwnersError(CwError):
     Fix: say whose you mean, as in `latest:{job}@{example}`.
     """
 
+    code = "several-owners"
     exit_code = ExitCode.USAGE
 
 
@@ -356,6 +417,7 @@ class SnapshotAmbiguousError(CwError):
     Fix: give one of these ids, or a longer prefix.
     """
 
+    code = "snapshot-ambiguous"
     exit_code = ExitCode.USAGE
 
 
@@ -365,6 +427,7 @@ class MemoryBudgetError(CwError):
     Fix: raise `--limit-memory`.
     """
 
+    code = "memory-budget"
     exit_code = ExitCode.USAGE
 
 
@@ -375,6 +438,7 @@ class PrunedMeanwhileError(CwError):
     `--alone` only while nothing else uses the repository.
     """
 
+    code = "pruned-meanwhile"
     exit_code = ExitCode.LOST
 
 
@@ -386,6 +450,8 @@ class NoRoomToCondemnError(StoreFullError):
     writes.
     """
 
+    code = "no-room-to-condemn"
+
 
 class PruneRefusedError(IntegrityError):
     """Nothing was pruned: {count} objects are damaged or missing, so it is unknown what the snapshots need.
@@ -394,6 +460,8 @@ class PruneRefusedError(IntegrityError):
     be repaired.
     """
 
+    code = "prune-refused"
+
 
 class StoppedError(CwError):
     """Stopped, because another part of the same operation failed first: {what}
@@ -401,4 +469,5 @@ class StoppedError(CwError):
     Fix: see that error.
     """
 
+    code = "stopped"
     exit_code = ExitCode.LOST

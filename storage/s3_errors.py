@@ -87,6 +87,8 @@ class BucketElsewhereError(StoreError):
     Fix: give the bucket's `region=` in the address, and the `endpoint=` of that region if there is one.
     """
 
+    code = "bucket-elsewhere"
+
 
 def code_of(error: BaseException | None) -> str:
     """The code of a server's answer; empty when there was none."""

@@ -23,6 +23,7 @@ class ChecksumUnavailableError(CwError):
     Fix: `pip install 'cw-snapshot[crc64]'` on every node, or use `checksum=crc32`.
     """
 
+    code = "checksum-unavailable"
     exit_code = ExitCode.USAGE
 
 

@@ -35,6 +35,8 @@ class NoResultError(CwError):
     Fix: `cw-snapshot status` shows how far it got, and `cw-snapshot ps` whether the job runs.
     """
 
+    code = "no-result"
+
 
 def take(
     job: str | Job | None = None,

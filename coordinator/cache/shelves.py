@@ -39,6 +39,7 @@ class CacheFullError(CwError):
     Fix: raise `cache_size`; docs/cache.md says how much a job needs.
     """
 
+    code = "cache-full"
     exit_code = ExitCode.REFUSED
 
 

@@ -25,6 +25,7 @@ class CacheDamagedError(CwError):
     Fix: check the disk or memory behind `cache_dir`, and take again.
     """
 
+    code = "cache-damaged"
     exit_code = ExitCode.INTEGRITY
 
 

@@ -56,6 +56,7 @@ class NotIsolatedError(CwError):
     Fix: drills need a kernel with overlayfs (`modprobe overlay`) and CAP_SYS_ADMIN.
     """
 
+    code = "not-isolated"
     exit_code = ExitCode.REFUSED
 
 

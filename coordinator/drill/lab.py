@@ -37,6 +37,7 @@ class NoDrillLabError(CwError):
     Fix: see its output; `cw-snapshot lab up` has to work on this machine.
     """
 
+    code = "no-drill-lab"
     exit_code = ExitCode.REFUSED
 
 

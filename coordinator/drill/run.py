@@ -67,6 +67,7 @@ class NoRoomForDrillError(CwError):
     Fix: drill on another machine that reaches the store, or when the job does not run.
     """
 
+    code = "no-room-for-drill"
     exit_code = ExitCode.REFUSED
 
 
@@ -76,6 +77,7 @@ class NoProgressError(CwError):
     Fix: see what the job printed in {folder}; a job that needs the network outside can't pass a drill.
     """
 
+    code = "no-progress"
     exit_code = ExitCode.ABORTED
 
 

@@ -28,6 +28,7 @@ class GoodputInputsError(CwError):
     start from; it is not a policy file.
     """
 
+    code = "goodput-inputs"
     exit_code = ExitCode.USAGE
 
 

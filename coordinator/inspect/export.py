@@ -31,6 +31,7 @@ class ExportExistsError(CwError):
     Fix: name another folder, or remove it.
     """
 
+    code = "export-exists"
     exit_code = ExitCode.REFUSED
 
 
@@ -40,6 +41,7 @@ class ExportFolderForeignError(CwError):
     Fix: export to a folder that only you can write, on a file system that keeps owners.
     """
 
+    code = "export-folder-foreign"
     exit_code = ExitCode.REFUSED
 
 
@@ -49,6 +51,7 @@ class ExportTooLargeError(CwError):
     Fix: name a folder with more free space, or export one node at a time with --node.
     """
 
+    code = "export-too-large"
     exit_code = ExitCode.REFUSED
 
 
@@ -58,6 +61,7 @@ class NodeNotInSnapshotError(CwError):
     Fix: give one of these names.
     """
 
+    code = "node-not-in-snapshot"
     exit_code = ExitCode.NOT_FOUND
 
 

@@ -51,6 +51,7 @@ class ReportExistsError(CwError):
     Fix: --force replaces it, --output writes elsewhere.
     """
 
+    code = "report-exists"
     exit_code = ExitCode.REFUSED
 
 

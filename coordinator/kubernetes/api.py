@@ -36,6 +36,7 @@ class NotInPodError(CwError):
     Fix: run this command in the agent's pod; see docs/kubernetes.md.
     """
 
+    code = "not-in-pod"
     exit_code = ExitCode.USAGE
 
 
@@ -45,6 +46,7 @@ class KubernetesApiError(CwError):
     Fix: check that this pod can reach it, and has the roles of deploy/kubernetes/base/rbac.yaml.
     """
 
+    code = "kubernetes-api"
     exit_code = ExitCode.UNREACHABLE
 
 

@@ -44,6 +44,7 @@ class ClusterFileError(CwError):
     Fix: `cw-snapshot lab up` writes one for a lab; docs/nodes.md describes the format.
     """
 
+    code = "cluster-file"
     exit_code = ExitCode.USAGE
 
 
@@ -53,6 +54,7 @@ class NoClusterError(CwError):
     Fix: set CW_SNAPSHOT_CLUSTER to a cluster file; `cw-snapshot lab up` prints a lab's.
     """
 
+    code = "no-cluster"
     exit_code = ExitCode.USAGE
 
 
@@ -62,6 +64,7 @@ class NodeUnknownError(CwError):
     Fix: name one of these.
     """
 
+    code = "node-unknown"
     exit_code = ExitCode.NOT_FOUND
 
 
@@ -71,6 +74,7 @@ class NodeUnreachableError(CwError):
     Fix: check the node and the network to it. `cw-snapshot agent` must be running there.
     """
 
+    code = "node-unreachable"
     exit_code = ExitCode.ABORTED
 
 
@@ -80,6 +84,7 @@ class AgentTooOldError(CwError):
     Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
     """
 
+    code = "agent-too-old"
     exit_code = ExitCode.REFUSED
 
 

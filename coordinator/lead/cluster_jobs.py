@@ -45,6 +45,7 @@ class ClusterJobRunsError(CwError):
     Fix: `cw-snapshot stop {job}` first. `cw-snapshot run --job-id OTHER` starts a new job beside it.
     """
 
+    code = "cluster-job-runs"
     exit_code = ExitCode.REFUSED
 
 
@@ -54,6 +55,7 @@ class JobMayRunError(CwError):
     Fix: bring these nodes back and stop the job again. Name those you know are dead with --assume-dead NODE.
     """
 
+    code = "job-may-run"
     exit_code = ExitCode.ABORTED
 
 
@@ -63,6 +65,7 @@ class NoJobInterfaceError(CwError):
     Fix: give the node an address, or name an interface with `cw-snapshot run --interface`.
     """
 
+    code = "no-job-interface"
     exit_code = ExitCode.REFUSED
 
 

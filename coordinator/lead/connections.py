@@ -18,6 +18,7 @@ class LateOutsideConnectionError(CwError):
     Fix: pass --force if the program and its clients reconnect.
     """
 
+    code = "late-outside-connection"
     exit_code = ExitCode.ABORTED
 
 

@@ -20,6 +20,7 @@ class ContainerSnapshotError(CwError):
     Fix: {how}
     """
 
+    code = "container-snapshot"
     exit_code = ExitCode.REFUSED
 
 
@@ -29,6 +30,7 @@ class HostSnapshotError(CwError):
     Fix: restore it without --into, or give the container another job id.
     """
 
+    code = "host-snapshot"
     exit_code = ExitCode.REFUSED
 
 
@@ -38,6 +40,7 @@ class OtherOwnersContainerError(CwError):
     Fix: start the container as the job's owner.
     """
 
+    code = "other-owners-container"
     exit_code = ExitCode.NOT_PERMITTED
 
 

@@ -20,6 +20,7 @@ class RestoreAbortedError(CwError):
     Fix: {fix}
     """
 
+    code = "restore-aborted"
     exit_code = ExitCode.ABORTED
 
 
@@ -31,6 +32,7 @@ class RestoreUnsureError(CwError):
     know that they are dead.
     """
 
+    code = "restore-unsure"
     exit_code = ExitCode.ABORTED
 
     @property
@@ -44,6 +46,7 @@ class MoveAbortedError(CwError):
     Fix: {fix}
     """
 
+    code = "move-aborted"
     exit_code = ExitCode.ABORTED
 
 

@@ -39,6 +39,7 @@ class TooFewWitnessesError(CwError):
     can do without: `cw-snapshot restore --no-lease`.
     """
 
+    code = "too-few-witnesses"
     exit_code = ExitCode.REFUSED
 
 
@@ -48,6 +49,7 @@ class LeaseHeldError(CwError):
     Fix: `cw-snapshot stop {job}` ends it. If its nodes are dead, try again when the lease has run out.
     """
 
+    code = "lease-held"
     exit_code = ExitCode.REFUSED
 
 
@@ -57,6 +59,7 @@ class NoLeaseError(CwError):
     Fix: make sure that its silent nodes are dead, and name each with --assume-dead NODE.
     """
 
+    code = "no-lease"
     exit_code = ExitCode.REFUSED
 
 

@@ -42,6 +42,7 @@ class NoSharedNetworkError(CwError):
     Fix: check --nodes and --nics. Links across routers can't be tested.
     """
 
+    code = "no-shared-network"
     exit_code = ExitCode.REFUSED
 
 
@@ -51,6 +52,7 @@ class TooLittleTimeError(CwError):
     Fix: give --within {needed}s or more, or test fewer nodes.
     """
 
+    code = "too-little-time"
     exit_code = ExitCode.REFUSED
 
 
@@ -60,6 +62,7 @@ class OutOfTimeError(CwError):
     Fix: allow more time with --within.
     """
 
+    code = "out-of-time"
     exit_code = ExitCode.ABORTED
 
 

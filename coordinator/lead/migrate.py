@@ -37,6 +37,7 @@ class MoveUnfinishedError(CwError):
     `cw-snapshot migrate {job} --settle` tells it too.
     """
 
+    code = "move-unfinished"
     exit_code = ExitCode.HARMED
 
 
@@ -46,6 +47,7 @@ class MovedTreeLostError(CwError):
     Fix: see `cw-snapshot logs {job}`; stop it, and restore its last snapshot.
     """
 
+    code = "moved-tree-lost"
     exit_code = ExitCode.HARMED
 
 
@@ -55,6 +57,7 @@ class MoveUnrecordedError(CwError):
     Fix: repair that, then run `cw-snapshot migrate {job} --settle`.
     """
 
+    code = "move-unrecorded"
     exit_code = ExitCode.HARMED
 
 
@@ -64,6 +67,7 @@ class NoLinkInterfaceError(CwError):
     Fix: name one of these with --interface.
     """
 
+    code = "no-link-interface"
     exit_code = ExitCode.REFUSED
 
 

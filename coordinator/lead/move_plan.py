@@ -32,6 +32,7 @@ class NoSpareError(CwError):
     Fix: name the destination with --to; it may run other jobs, or be a node that this job has left.
     """
 
+    code = "no-spare"
     exit_code = ExitCode.REFUSED
 
 

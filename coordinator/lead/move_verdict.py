@@ -24,6 +24,7 @@ class MoveUndecidedError(CwError):
     `cw-snapshot migrate {job} --settle --assume-dead {node}`.
     """
 
+    code = "move-undecided"
     exit_code = ExitCode.HARMED
 
 

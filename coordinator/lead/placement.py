@@ -24,6 +24,7 @@ class PlacementError(CwError):
     Fix: name other nodes, or as many as the job has trees.
     """
 
+    code = "placement"
     exit_code = ExitCode.REFUSED
 
 

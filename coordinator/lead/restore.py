@@ -34,6 +34,7 @@ class OriginalRunsError(CwError):
     Fix: end it first (`kill {pid}`), or take with --stop the next time.
     """
 
+    code = "original-runs"
     exit_code = ExitCode.REFUSED
 
 

@@ -43,6 +43,7 @@ class ClusterSnapshotError(CwError):
     Fix: name the nodes to restore it on with --nodes.
     """
 
+    code = "cluster-snapshot"
     exit_code = ExitCode.REFUSED
 
 

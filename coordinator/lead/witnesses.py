@@ -25,6 +25,7 @@ class NoMajorityError(CwError):
     file, or use `cw-snapshot restore --no-lease`.
     """
 
+    code = "no-majority"
     exit_code = ExitCode.REFUSED
 
 

@@ -80,6 +80,7 @@ class NotCoordinatorError(CwError):
     Fix: use the coordinator's certificate.
     """
 
+    code = "not-coordinator"
     exit_code = ExitCode.NOT_PERMITTED
 
 
@@ -89,6 +90,7 @@ class OldEpochError(CwError):
     Fix: begin a new operation.
     """
 
+    code = "old-epoch"
     exit_code = ExitCode.REFUSED
 
 
@@ -98,6 +100,7 @@ class WorkerDiedError(CwError):
     Fix: see {log} and the guard.log beside it.
     """
 
+    code = "worker-died"
     exit_code = ExitCode.ABORTED
 
 

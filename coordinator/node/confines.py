@@ -20,6 +20,7 @@ class CallerRefusedError(CwError):
     Fix: {fix}
     """
 
+    code = "caller-refused"
     exit_code = ExitCode.NOT_PERMITTED
 
     def __init__(

@@ -34,6 +34,7 @@ class ContainerTooSmallError(CwError):
     Fix: start a container with a higher {limit} limit.
     """
 
+    code = "container-too-small"
     exit_code = ExitCode.REFUSED
 
 

@@ -31,6 +31,7 @@ class NotGuardedError(CwError):
     Fix: a majority of the witnesses must run, and every node must reach their agents' port by UDP too.
     """
 
+    code = "not-guarded"
     exit_code = ExitCode.REFUSED
 
 
@@ -40,6 +41,7 @@ class ContainerLeaseError(CwError):
     Fix: do without one; the containers' orchestrator decides when they are dead.
     """
 
+    code = "container-lease"
     exit_code = ExitCode.REFUSED
 
 

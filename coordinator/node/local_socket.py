@@ -46,6 +46,7 @@ class SocketError(CwError):
     Fix: check for another agent with `ss -xlp`, or use another path.
     """
 
+    code = "socket"
     exit_code = ExitCode.REFUSED
 
 
@@ -55,6 +56,7 @@ class UnknownPeerError(CwError):
     Fix: run the agent in the node's own pid namespace.
     """
 
+    code = "unknown-peer"
     exit_code = ExitCode.NOT_PERMITTED
 
 

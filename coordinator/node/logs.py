@@ -28,6 +28,7 @@ class LogGoneError(CwError):
     log begins anew with the job's next line.
     """
 
+    code = "log-gone"
     exit_code = ExitCode.NOT_FOUND
 
 

@@ -30,6 +30,7 @@ class ContainerStaysError(CwError):
     Fix: `cw-snapshot take {job} --stop`, and start its containers on the other nodes.
     """
 
+    code = "container-stays"
     exit_code = ExitCode.REFUSED
 
 

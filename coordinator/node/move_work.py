@@ -41,12 +41,14 @@ class MoveTooSlowError(CwError):
     --interface.
     """
 
+    code = "move-too-slow"
     exit_code = ExitCode.ABORTED
 
 
 class MoveCalledOffError(CwError):
     """The move was called off: {why}."""
 
+    code = "move-called-off"
     exit_code = ExitCode.ABORTED
 
 

@@ -37,6 +37,7 @@ class NoCutError(CwError):
     Fix: take again when all ranks train. One that evaluates or saves alone holds up the others.
     """
 
+    code = "no-cut"
     exit_code = ExitCode.ABORTED
 
 
@@ -49,6 +50,7 @@ class NcclUnreachableError(CwError):
     names, or else NCCL_SOCKET_IFNAME.
     """
 
+    code = "nccl-unreachable"
     exit_code = ExitCode.REFUSED
 
 
@@ -58,6 +60,7 @@ class NcclRefusedError(CwError):
     Fix: see each finding. `take --force` tries anyway, and may lose the job.
     """
 
+    code = "nccl-refused"
     exit_code = ExitCode.REFUSED
 
 
@@ -68,6 +71,7 @@ class NcclLostError(CwError):
     the setting `nccl_timeout`.
     """
 
+    code = "nccl-lost"
     exit_code = ExitCode.HARMED
 
 

@@ -19,6 +19,7 @@ class MoveRefusedError(CwError):
     Fix: see each finding. What can't move alive may still be stopped with `take --stop` and restored.
     """
 
+    code = "move-refused"
     exit_code = ExitCode.REFUSED
 
     def __init__(self, findings: list[Finding]) -> None:

@@ -64,6 +64,7 @@ class RestoredTreeEndedError(CwError):
     Fix: see its log.
     """
 
+    code = "restored-tree-ended"
     exit_code = ExitCode.ABORTED
 
 
@@ -73,6 +74,7 @@ class NcclNotRestoredError(CwError):
     Fix: see the job's log, and check the network between these nodes. The snapshot is unchanged.
     """
 
+    code = "nccl-not-restored"
     exit_code = ExitCode.ABORTED
 
 

@@ -30,6 +30,7 @@ class PortTakenError(CwError):
     Fix: check for another agent with `ss -tlnp`, or use another address.
     """
 
+    code = "port-taken"
     exit_code = ExitCode.REFUSED
 
 

@@ -16,6 +16,7 @@ class SnapshotLostError(CwError):
     Fix: {fix}
     """
 
+    code = "snapshot-lost"
     exit_code = ExitCode.LOST
 
 
@@ -25,6 +26,7 @@ class TakeAbortedError(CwError):
     Fix: {fix}
     """
 
+    code = "take-aborted"
     exit_code = ExitCode.ABORTED
 
 
@@ -34,6 +36,7 @@ class JobEndedError(CwError):
     Fix: `cw-snapshot ps --all` shows how it ended.
     """
 
+    code = "job-ended"
     exit_code = ExitCode.ABORTED
 
 
@@ -43,6 +46,7 @@ class NotEndedError(CwError):
     Fix: see each finding, then take again. `cw-snapshot stop` ends the job regardless.
     """
 
+    code = "not-ended"
     exit_code = ExitCode.ABORTED
 
 
@@ -59,6 +63,7 @@ class PauseTooLongError(CwError):
     pause.
     """
 
+    code = "pause-too-long"
     exit_code = ExitCode.REFUSED
 
 
@@ -69,6 +74,7 @@ class ShadowsDoNotFitError(CwError):
     Fix: raise `take --max-pause` (setting `max_pause`), or the limit that `take --plan` names.
     """
 
+    code = "shadows-do-not-fit"
     exit_code = ExitCode.ABORTED
 
 

@@ -22,6 +22,7 @@ class NotInContainerError(CwError):
     Fix: outside containers, use `cw-snapshot resume-or-run`, or `cw-snapshot restore` without --into.
     """
 
+    code = "not-in-container"
     exit_code = ExitCode.USAGE
 
 

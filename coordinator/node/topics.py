@@ -37,6 +37,7 @@ class UnknownTopicError(CwError):
     Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
     """
 
+    code = "unknown-topic"
     exit_code = ExitCode.REFUSED
 
 

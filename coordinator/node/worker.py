@@ -234,6 +234,8 @@ class NodeGaveUpError(CwError):
     Fix: check what the other nodes report, then try again.
     """
 
+    code = "node-gave-up"
+
 
 def work_of(begin: wire.Begin, worker: Worker, settings: Settings, op: Operation) -> Work:
     """What `begin` asks for."""

@@ -18,6 +18,7 @@ class NoMatplotlibError(CwError):
     Fix: pip install 'cw-snapshot[plot]'; `policy explain` prints the same numbers as a table.
     """
 
+    code = "no-matplotlib"
     exit_code = ExitCode.USAGE
 
 

@@ -29,6 +29,7 @@ class PolicyFileError(CwError):
     can check against docs/policy.schema.json.
     """
 
+    code = "policy-file"
     exit_code = ExitCode.USAGE
 
 
@@ -38,6 +39,7 @@ class PolicyFileOpenError(CwError):
     Fix: chown root {path}; chmod go-w {path}
     """
 
+    code = "policy-file-open"
     exit_code = ExitCode.NOT_PERMITTED
 
 

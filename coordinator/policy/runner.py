@@ -53,6 +53,7 @@ class PolicyRunsError(CwError):
     make it read its file again.
     """
 
+    code = "policy-runs"
     exit_code = ExitCode.REFUSED
 
 

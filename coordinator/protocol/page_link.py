@@ -38,6 +38,7 @@ class PageLinkError(CwError):
     another one.
     """
 
+    code = "page-link"
     exit_code = ExitCode.ABORTED
 
 

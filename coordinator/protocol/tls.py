@@ -26,6 +26,7 @@ class CertificateError(CwError):
     Fix: `cw-snapshot lab up` makes certificates for a lab; on a cluster see docs/nodes.md.
     """
 
+    code = "certificate"
     exit_code = ExitCode.USAGE
 
 

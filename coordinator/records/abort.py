@@ -36,6 +36,7 @@ class OperationEndedError(CwError):
     Fix: there is nothing to abort; `cw-snapshot status --all` lists all operations.
     """
 
+    code = "operation-ended"
     exit_code = ExitCode.REFUSED
 
 
@@ -45,6 +46,7 @@ class AbortedTooLateError(CwError):
     Fix: you can undo it: `cw-snapshot rm` deletes a snapshot, `cw-snapshot stop` ends a job.
     """
 
+    code = "aborted-too-late"
     exit_code = ExitCode.REFUSED
 
 
@@ -54,6 +56,7 @@ class OperationElsewhereError(CwError):
     Fix: run this command on {host}.
     """
 
+    code = "operation-elsewhere"
     exit_code = ExitCode.REFUSED
 
 
@@ -63,6 +66,7 @@ class OperationPartError(CwError):
     Fix: name {whole}, on the machine where its command runs.
     """
 
+    code = "operation-part"
     exit_code = ExitCode.REFUSED
 
 
@@ -73,6 +77,7 @@ class OperationDiedError(CwError):
     does the same when it starts.
     """
 
+    code = "operation-died"
     exit_code = ExitCode.ABORTED
 
 

@@ -11,6 +11,7 @@ class JobRunsError(CwError):
     Fix: `cw-snapshot stop {job}` first. `cw-snapshot run --job-id OTHER` starts a new job beside it.
     """
 
+    code = "job-runs"
     exit_code = ExitCode.REFUSED
 
 
@@ -20,6 +21,7 @@ class JobOutOfSightError(CwError):
     Fix: run this command there. It will work here once that container has ended.
     """
 
+    code = "job-out-of-sight"
     exit_code = ExitCode.REFUSED
 
 
@@ -30,6 +32,7 @@ class PartOfJobError(CwError):
     docs/policy.md.
     """
 
+    code = "part-of-job"
     exit_code = ExitCode.REFUSED
 
 
@@ -40,6 +43,7 @@ class JobNotRunningError(CwError):
     snapshot.
     """
 
+    code = "job-not-running"
     exit_code = ExitCode.NOT_FOUND
 
 
@@ -53,4 +57,5 @@ class NodesMayRunJobError(CwError):
     also if you mark them as fenced (docs/spares.md).
     """
 
+    code = "nodes-may-run-job"
     exit_code = ExitCode.REFUSED

@@ -20,6 +20,7 @@ class NameNotYoursError(CwError):
     Fix: give {option} {prefix}{name}
     """
 
+    code = "name-not-yours"
     exit_code = ExitCode.NOT_PERMITTED
 
 

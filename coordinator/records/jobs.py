@@ -43,6 +43,7 @@ class BadIdentityError(CwError):
     Fix: use letters, digits, dot, underscore and dash, at most 64, beginning with a letter or digit.
     """
 
+    code = "bad-identity"
     exit_code = ExitCode.USAGE
 
 
@@ -52,6 +53,7 @@ class JobNotFoundError(CwError):
     Fix: `cw-snapshot ps --all` lists them.
     """
 
+    code = "job-not-found"
     exit_code = ExitCode.NOT_FOUND
 
 

@@ -39,6 +39,7 @@ class OperationNotFoundError(CwError):
     Fix: name one by its id, a unique prefix of it, `latest`, or `latest:JOB`.
     """
 
+    code = "operation-not-found"
     exit_code = ExitCode.NOT_FOUND
     ambiguous = False
     """Several operations match, rather than none."""
@@ -50,6 +51,7 @@ class JobIsRestoredError(CwError):
     Fix: wait for it, or `cw-snapshot abort {operation}` on the machine where its command runs.
     """
 
+    code = "job-is-restored"
     exit_code = ExitCode.REFUSED
 
 

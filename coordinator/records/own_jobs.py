@@ -29,6 +29,7 @@ class JobIdTakenError(CwError):
     Fix: start a new job under another id. To restore this one, ask an administrator.
     """
 
+    code = "job-id-taken"
     exit_code = ExitCode.NOT_PERMITTED
 
 

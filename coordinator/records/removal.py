@@ -34,6 +34,7 @@ class JobNotEndedError(CwError):
     Fix: `cw-snapshot stop {job}` first.
     """
 
+    code = "job-not-ended"
     exit_code = ExitCode.REFUSED
 
 

@@ -19,6 +19,7 @@ class StartRefusedError(CwError):
     Fix: see each finding. To start it with warnings instead, turn `strict_start` off (docs/starting.md).
     """
 
+    code = "start-refused"
     exit_code = ExitCode.REFUSED
 
 

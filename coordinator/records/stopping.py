@@ -25,6 +25,7 @@ class JobNotStoppedError(CwError):
     Fix: `cw-snapshot wait {job}`; a task may hang in the kernel (state D), see /proc/PID/stack.
     """
 
+    code = "job-not-stopped"
     exit_code = ExitCode.ABORTED
 
 

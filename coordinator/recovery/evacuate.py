@@ -31,6 +31,7 @@ class NotRestartedError(CwError):
     Fix: resolve the cause, then `cw-snapshot recover {job}`.
     """
 
+    code = "not-restarted"
     exit_code = ExitCode.HARMED
 
 

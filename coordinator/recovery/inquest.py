@@ -31,6 +31,7 @@ class DeathUnprovenError(CwError):
     Fix: bring back the agent there. If you know that it is off: `cw-snapshot recover {job} {options}`.
     """
 
+    code = "death-unproven"
     exit_code = ExitCode.REFUSED
 
 

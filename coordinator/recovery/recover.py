@@ -52,6 +52,7 @@ class NothingToRecoverFromError(CwError):
     restore the job yourself.
     """
 
+    code = "nothing-to-recover-from"
     exit_code = ExitCode.NOT_FOUND
 
 

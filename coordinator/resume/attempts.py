@@ -55,6 +55,7 @@ class NotResumedError(CwError):
     from the beginning anyway: `cw-snapshot run`, or another --job-id.
     """
 
+    code = "not-resumed"
     exit_code = ExitCode.REFUSED
 
 
@@ -64,6 +65,7 @@ class StrictlyNotResumedError(CwError):
     Fix: resolve the reported problem, or omit --strict.
     """
 
+    code = "strictly-not-resumed"
     exit_code = ExitCode.REFUSED
 
 
@@ -74,6 +76,7 @@ class OtherOwnersSnapshotsError(CwError):
     --job-id.
     """
 
+    code = "other-owners-snapshots"
     exit_code = ExitCode.NOT_PERMITTED
 
 

@@ -28,6 +28,8 @@ class NodeStatesError(CwError):
     Fix: check the folder that `node_states` in the cluster file names; see docs/spares.md.
     """
 
+    code = "node-states"
+
 
 @dataclass(frozen=True, slots=True)
 class Marks:

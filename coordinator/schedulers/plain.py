@@ -21,6 +21,7 @@ class NodeOutOfServiceError(CwError):
     Fix: choose another node. If this one is well again, delete its files in {folder}.
     """
 
+    code = "node-out-of-service"
     exit_code = ExitCode.REFUSED
 
 

@@ -15,6 +15,7 @@ class NoSparesError(CwError):
     Fix: free or add a node and start its agent, or name nodes with --to; see docs/spares.md.
     """
 
+    code = "no-spares"
     exit_code = ExitCode.REFUSED
 
 

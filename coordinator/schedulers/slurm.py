@@ -23,6 +23,7 @@ class AllocationUnusableError(CwError):
     Fix: requeue the batch job or submit it again, and it resumes from its newest snapshot. {otherwise}
     """
 
+    code = "allocation-unusable"
     exit_code = ExitCode.REFUSED
 
 
@@ -32,6 +33,7 @@ class AllocationNotOwnedError(CwError):
     Fix: run jobs as the user who submits them. {otherwise}
     """
 
+    code = "allocation-not-owned"
     exit_code = ExitCode.NOT_PERMITTED
 
 

@@ -44,6 +44,7 @@ class SlurmRefusedError(CwError):
     Fix: {fix}
     """
 
+    code = "slurm-refused"
     exit_code = ExitCode.REFUSED
 
 

@@ -24,6 +24,7 @@ class JobIdTakenError(CwError):
     Fix: choose another --job-id.
     """
 
+    code = "job-id-taken"
     exit_code = ExitCode.NOT_PERMITTED
 
 
@@ -33,6 +34,7 @@ class ContainerHasJobError(CwError):
     Fix: start one container for each job.
     """
 
+    code = "container-has-job"
     exit_code = ExitCode.NOT_PERMITTED
 
 
@@ -42,6 +44,7 @@ class AgentAloneError(CwError):
     Fix: start every agent with --node, --listen and the setting `cluster` (docs/containers.md).
     """
 
+    code = "agent-alone"
     exit_code = ExitCode.REFUSED
 
 
@@ -51,6 +54,7 @@ class ContainerUnprotectableError(CwError):
     Fix: see each finding, or run the command without cw-standby.
     """
 
+    code = "container-unprotectable"
     exit_code = ExitCode.REFUSED
 
 

@@ -49,6 +49,7 @@ class ContainerSpentError(CwError):
     Fix: start a new container. It runs the job from the beginning.
     """
 
+    code = "container-spent"
     exit_code = ExitCode.ABORTED
 
 

@@ -22,6 +22,7 @@ class ContainersIncompleteError(CwError):
     more time.
     """
 
+    code = "containers-incomplete"
     exit_code = ExitCode.REFUSED
 
 

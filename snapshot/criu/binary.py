@@ -42,6 +42,7 @@ class CriuMissingError(CwError):
     criu >= 4.1 and pycriu (python3-pycriu or python3-criu). In a source folder, `scripts/setup` does it.
     """
 
+    code = "criu-missing"
     exit_code = ExitCode.REFUSED
 
 
@@ -53,6 +54,7 @@ class UnusablePathError(CwError):
     ld.so(8) splits its list of preloads there, has no escape for them, and goes on without the library.
     """
 
+    code = "unusable-path"
     exit_code = ExitCode.REFUSED
 
 

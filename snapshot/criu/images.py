@@ -57,6 +57,7 @@ class ImageDamagedError(CwError):
     Fix: the snapshot was made by another criu, or is damaged; `cw-snapshot verify` shows which.
     """
 
+    code = "image-damaged"
     exit_code = ExitCode.INTEGRITY
 
 

@@ -35,6 +35,7 @@ class CriuNotInstalledError(CwError):
     Fix: {advice}.
     """
 
+    code = "criu-not-installed"
     exit_code = ExitCode.REFUSED
 
 
@@ -44,6 +45,7 @@ class WrongBundleError(CwError):
     Fix: fetch cw-snapshot-VERSION-linux-{machine}.tar.zst and SHA256SUMS again, from the same release.
     """
 
+    code = "wrong-bundle"
     exit_code = ExitCode.INTEGRITY
 
 

@@ -37,6 +37,7 @@ class CriuFailedError(CwError):
     CW_SNAPSHOT_CRIU_LOG_LEVEL=4 to log every step.
     """
 
+    code = "criu-failed"
     exit_code = ExitCode.ABORTED
 
 
@@ -47,6 +48,7 @@ class CriuDiedError(CwError):
     its last snapshot if it fails.
     """
 
+    code = "criu-died"
     exit_code = ExitCode.HARMED
 
 
@@ -56,6 +58,7 @@ class RestoringCriuDiedError(CriuDiedError):
     Fix: restore again; if it happens again, the machine may be short of memory.
     """
 
+    code = "restoring-criu-died"
     exit_code = ExitCode.ABORTED
 
 
@@ -65,6 +68,7 @@ class CriuTimeoutError(CwError):
     Fix: criu's log shows where it hangs; `take --max-pause` (setting `max_pause`) raises the limit.
     """
 
+    code = "criu-timeout"
     exit_code = ExitCode.ABORTED
 
 

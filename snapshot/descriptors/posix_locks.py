@@ -31,6 +31,7 @@ class LockLostError(CwError):
     Fix: somebody has locked the file during the restore. `restore --plan` names the holder.
     """
 
+    code = "lock-lost"
     exit_code = ExitCode.ABORTED
 
 

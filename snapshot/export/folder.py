@@ -42,6 +42,7 @@ class NotExportableError(CwError):
     Fix: {advice}.
     """
 
+    code = "not-exportable"
     exit_code = ExitCode.REFUSED
 
 

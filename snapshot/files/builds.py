@@ -45,6 +45,7 @@ class TooManyBuildsError(CwError):
     Fix: end containers of that owner whose jobs other versions have started, or restore on another node.
     """
 
+    code = "too-many-builds"
     exit_code = ExitCode.REFUSED
 
 

@@ -28,6 +28,7 @@ class ChangesUnreadableError(CwError):
     Fix: restore it with the version of cw-snapshot that took it, or restore another snapshot.
     """
 
+    code = "changes-unreadable"
     exit_code = ExitCode.REFUSED
 
 

@@ -50,6 +50,7 @@ class ContainerUnfitError(CwError):
     Fix: do what each line says, or restore into a new container that has the mounts of the old one.
     """
 
+    code = "container-unfit"
     exit_code = ExitCode.REFUSED
 
 

@@ -51,6 +51,7 @@ class ChangesNotCarriedError(CwError):
     Fix: keep these files on a volume or in the image, or delete them.
     """
 
+    code = "changes-not-carried"
     exit_code = ExitCode.REFUSED
 
 

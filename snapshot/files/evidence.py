@@ -52,6 +52,7 @@ class SharedFileMissedError(CwError):
     Fix: find out which process outside the job changes that file, and start it within the job.
     """
 
+    code = "shared-file-missed"
     exit_code = ExitCode.LOST
 
 
@@ -61,6 +62,7 @@ class PauseSpentError(CwError):
     Fix: raise `take --max-pause` (setting `max_pause`), or take with --stop.
     """
 
+    code = "pause-spent"
     exit_code = ExitCode.ABORTED
 
 

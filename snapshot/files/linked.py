@@ -65,6 +65,7 @@ class NamelessFileError(CwError):
     Fix: `cw-snapshot take --plan` says what to do about the file.
     """
 
+    code = "nameless-file"
     exit_code = ExitCode.ABORTED
 
 

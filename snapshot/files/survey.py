@@ -35,6 +35,7 @@ class FilesDifferError(CwError):
     reading must be the same. docs/files.md explains the choices for files that the job writes.
     """
 
+    code = "files-differ"
     exit_code = ExitCode.REFUSED
 
 

@@ -26,6 +26,7 @@ class GpuStepFailedError(CwError):
     Fix: see the driver's answers; docs/gpu.md says what it can't do.
     """
 
+    code = "gpu-step-failed"
     exit_code = ExitCode.ABORTED
 
 
@@ -35,6 +36,7 @@ class GpuLostError(CwError):
     Fix: kill the job and restore it from its last snapshot.
     """
 
+    code = "gpu-lost"
     exit_code = ExitCode.HARMED
 
 
@@ -44,6 +46,7 @@ class GpuWaitsError(CwError):
     Fix: `kill -CONT` them.
     """
 
+    code = "gpu-waits"
     exit_code = ExitCode.ABORTED
 
 

@@ -54,6 +54,7 @@ class NoInventoryError(CwError):
     cw-snapshot.
     """
 
+    code = "no-inventory"
     exit_code = ExitCode.REFUSED
 
 
@@ -194,6 +195,7 @@ class GpuMemoryGoneError(CwError):
     other GPUs.
     """
 
+    code = "gpu-memory-gone"
     exit_code = ExitCode.HARMED
 
 

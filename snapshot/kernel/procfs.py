@@ -34,6 +34,7 @@ class ProcessGoneError(CwError):
     Fix: `cw-snapshot ps` shows which jobs run.
     """
 
+    code = "process-gone"
     exit_code = ExitCode.NOT_FOUND
 
 

@@ -40,6 +40,7 @@ class TreeGoneError(CwError):
     Fix: `cw-snapshot ps` shows which jobs run. A process is named by its pid as this shell sees it.
     """
 
+    code = "tree-gone"
     exit_code = ExitCode.NOT_FOUND
 
 
@@ -49,6 +50,7 @@ class StopTimeoutError(CwError):
     Fix: remove the cause that is named for each thread; `ps -L -o tid,stat,wchan PID` shows where it waits.
     """
 
+    code = "stop-timeout"
     exit_code = ExitCode.ABORTED
 
 

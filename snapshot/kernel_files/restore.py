@@ -52,6 +52,7 @@ class KernelFileNotOpenedError(CwError):
     `restore --trust`.
     """
 
+    code = "kernel-file-not-opened"
     exit_code = ExitCode.ABORTED
 
 

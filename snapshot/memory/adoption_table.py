@@ -30,6 +30,7 @@ class AdoptionFailedError(CwError):
     Fix: check that the machine has enough memory; if it has, report it with criu's log.
     """
 
+    code = "adoption-failed"
     exit_code = ExitCode.ABORTED
 
 

@@ -37,6 +37,7 @@ class TooManyProcessesError(CwError):
     Fix: the job keeps growing; take it once it has started its processes.
     """
 
+    code = "too-many-processes"
     exit_code = ExitCode.ABORTED
 
 

@@ -25,6 +25,7 @@ class MemoryUnreadableError(CwError):
     Fix: take again; if it happens again, report it with `cw-snapshot show` of an earlier snapshot.
     """
 
+    code = "memory-unreadable"
     exit_code = ExitCode.LOST
 
 
@@ -34,6 +35,7 @@ class PourFailedError(CwError):
     Fix: `cw-snapshot doctor` shows whether this kernel allows forced writes to /proc/PID/mem.
     """
 
+    code = "pour-failed"
     exit_code = ExitCode.ABORTED
 
 

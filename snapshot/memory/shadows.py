@@ -25,6 +25,7 @@ class ShadowDiedError(CwError):
     `--stop`, which needs none.
     """
 
+    code = "shadow-died"
     exit_code = ExitCode.LOST
 
 

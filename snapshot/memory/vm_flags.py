@@ -46,6 +46,7 @@ class MappingChangedError(CwError):
     Fix: the job keeps making mappings that a fork does not copy; take it once it has finished starting.
     """
 
+    code = "mapping-changed"
     exit_code = ExitCode.LOST
 
 

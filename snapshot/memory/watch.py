@@ -36,6 +36,7 @@ class MemoryShortError(CwError):
     memory.
     """
 
+    code = "memory-short"
     exit_code = ExitCode.LOST
 
 
@@ -47,6 +48,7 @@ class ShadowKilledForMemoryError(CwError):
     memory.
     """
 
+    code = "shadow-killed-for-memory"
     exit_code = ExitCode.LOST
 
 

@@ -43,6 +43,7 @@ class ArrivalEndedError(CwError):
     Fix: check the link between the nodes and the logs of their agents, then try again.
     """
 
+    code = "arrival-ended"
     exit_code = ExitCode.ABORTED
 
 

@@ -47,6 +47,7 @@ class CopyLostError(CwError):
     `take --stop` and `restore --nodes` need none.
     """
 
+    code = "copy-lost"
     exit_code = ExitCode.ABORTED
 
 
@@ -57,6 +58,7 @@ class MappingMissedError(CwError):
     Fix: use `take --stop` and `restore --nodes`.
     """
 
+    code = "mapping-missed"
     exit_code = ExitCode.ABORTED
 
 
@@ -67,6 +69,7 @@ class SendingTooSlowError(CwError):
     Fix: check the link between the nodes, or raise `--max-pause`.
     """
 
+    code = "sending-too-slow"
     exit_code = ExitCode.ABORTED
 
 

@@ -32,6 +32,7 @@ class FilesNotThereError(CwError):
     a file system that both nodes share.
     """
 
+    code = "files-not-there"
     exit_code = ExitCode.ABORTED
 
 

@@ -35,6 +35,7 @@ class ParcelDamagedError(CwError):
     Fix: install the same version of cw-snapshot on both nodes.
     """
 
+    code = "parcel-damaged"
     exit_code = ExitCode.ABORTED
 
 

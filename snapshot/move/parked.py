@@ -35,6 +35,7 @@ class TreeDisturbedError(CwError):
     Fix: find out what sends signals to the job, then try again.
     """
 
+    code = "tree-disturbed"
     exit_code = ExitCode.ABORTED
 
 
@@ -44,6 +45,7 @@ class TreeLingersError(CwError):
     Fix: `ps -eo pid,stat,wchan` shows what it waits for, usually a file system that hangs.
     """
 
+    code = "tree-lingers"
     exit_code = ExitCode.ABORTED
 
 

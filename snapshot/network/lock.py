@@ -40,6 +40,7 @@ class NetworkLockFailedError(CwError):
     Fix: the nft program and the kernel module nf_tables are needed; `cw-snapshot doctor` checks both.
     """
 
+    code = "network-lock-failed"
     exit_code = ExitCode.ABORTED
 
 

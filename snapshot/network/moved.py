@@ -29,6 +29,7 @@ class UntraceableConnectionError(CwError):
     Fix: exempt it from the NAT rule that `conntrack -L` shows, or wait until the job has closed it.
     """
 
+    code = "untraceable-connection"
     exit_code = ExitCode.ABORTED
 
 

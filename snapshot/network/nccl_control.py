@@ -42,6 +42,7 @@ class NcclFailedError(CwError):
     restore its last snapshot.
     """
 
+    code = "nccl-failed"
     exit_code = ExitCode.ABORTED
 
 

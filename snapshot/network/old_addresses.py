@@ -35,6 +35,7 @@ class TranslationFailedError(CwError):
     Fix: nftables with nat is needed (kernel modules nft_nat and nf_conntrack).
     """
 
+    code = "translation-failed"
     exit_code = ExitCode.ABORTED
 
 

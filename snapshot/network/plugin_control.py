@@ -39,12 +39,16 @@ class PluginSilentError(CwError):
     Fix: the process may be stopped, or in the middle of a snapshot; try again.
     """
 
+    code = "plugin-silent"
+
 
 class PluginRefusedError(CwError):
     """The net plugin of process {pid} refused "{line}": {why}
 
     Fix: see the reason.
     """
+
+    code = "plugin-refused"
 
 
 def control_socket(pid: int, kind: str = "net") -> str | None:

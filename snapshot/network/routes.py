@@ -27,6 +27,7 @@ class RoutesFailedError(CwError):
     Fix: nftables with nat is needed (kernel modules nft_nat, nft_ct and nf_conntrack), and a writable /run.
     """
 
+    code = "routes-failed"
     exit_code = ExitCode.ABORTED
 
 

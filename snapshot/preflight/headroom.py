@@ -42,6 +42,7 @@ class NoRoomToCopyError(CwError):
     Fix: see `take --plan` for why no shadow could be made; raise that limit.
     """
 
+    code = "no-room-to-copy"
     exit_code = ExitCode.ABORTED
 
 

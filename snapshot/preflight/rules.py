@@ -57,6 +57,7 @@ class PreflightRefusedError(CwError):
     stop this command or the machine. If the dump fails, the job resumes.
     """
 
+    code = "preflight-refused"
     exit_code = ExitCode.REFUSED
 
     def __init__(self, findings: Sequence[Finding]) -> None:

@@ -26,6 +26,7 @@ class NoSuchContainerError(CwError):
     process in it.
     """
 
+    code = "no-such-container"
     exit_code = ExitCode.NOT_FOUND
 
 
@@ -35,6 +36,7 @@ class AmbiguousContainerError(CwError):
     Fix: name one by its id, or as NAMESPACE/POD/CONTAINER.
     """
 
+    code = "ambiguous-container"
     exit_code = ExitCode.USAGE
 
 
@@ -45,6 +47,7 @@ class UnknownContainerError(CwError):
     with conmon.
     """
 
+    code = "unknown-container"
     exit_code = ExitCode.REFUSED
 
 
@@ -54,6 +57,7 @@ class NoJobInContainerError(CwError):
     Fix: if the job is still starting, try again. Otherwise name its first process with `--pid`.
     """
 
+    code = "no-job-in-container"
     exit_code = ExitCode.REFUSED
 
 
@@ -63,6 +67,7 @@ class ExecSessionsError(CwError):
     Fix: let them exit, or name the job's first process: `cw-snapshot take --pid PID JOB`.
     """
 
+    code = "exec-sessions"
     exit_code = ExitCode.REFUSED
 
 

@@ -27,6 +27,7 @@ class ConnectionInTransitError(CwError):
     at which the job's server accepts, and its receiver reads; `ss -tn` shows these connections.
     """
 
+    code = "connection-in-transit"
     exit_code = ExitCode.ABORTED
 
 

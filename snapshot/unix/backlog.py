@@ -40,6 +40,7 @@ class NotAcceptedError(CwError):
     `--stop`, a larger `--max-pause` (setting `max_pause`) gives it more time.
     """
 
+    code = "not-accepted"
     exit_code = ExitCode.ABORTED
 
 

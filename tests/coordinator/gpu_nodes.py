@@ -58,6 +58,7 @@ _STOP = timedelta(seconds=30)
 class DumpRefusedError(CwError):
     """criu can't dump a process that has a GPU open."""
 
+    code = "dump-refused"
     exit_code = ExitCode.ABORTED
 
 

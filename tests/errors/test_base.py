@@ -9,7 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from cw_snapshot import cli, coordinator, snapshot, storage
+from cw_snapshot import cli, coordinator, lab, snapshot, storage
+from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
 from cw_snapshot.errors import CwError, ExitCode
 
 
@@ -22,6 +23,7 @@ class DiskFullError(CwError):
     This paragraph is for readers of the code.
     """
 
+    code = "no-space"
     exit_code = ExitCode.UNREACHABLE
 
 
@@ -30,12 +32,12 @@ def test_message_fix_and_evidence() -> None:
     assert error.message == "The disk /x is full: 3 bytes are free."
     assert error.fix == "delete something from /x."
     assert str(error).splitlines() == [error.message, "  df: 100 %", f"Fix: {error.fix}"]
-    assert error.code == "disk-full"
+    assert error.code == "no-space"
 
 
 def all_errors() -> Iterator[type[CwError]]:
-    for package in (cli, coordinator, snapshot, storage):
-        for module in pkgutil.iter_modules(package.__path__, package.__name__ + "."):
+    for package in (cli, coordinator, lab, snapshot, storage):
+        for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
             if not module.name.endswith("__main__"):
                 importlib.import_module(module.name)
     waiting = list(CwError.__subclasses__())
@@ -51,6 +53,7 @@ def test_every_error_says_what_happened(kind: type[CwError]) -> None:
     text = inspect.cleandoc(kind.__doc__ or "")
     first = " ".join(text.split("\n\n")[0].split())
     assert first, "no message"
+    assert "code" in vars(kind) or kind is RemoteError, f"{kind.__name__} states no code"
     assert isinstance(kind.exit_code, ExitCode)
     if kind.exit_code in (ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.UNREACHABLE, ExitCode.HARMED):
         assert "Fix:" in text or kind.__subclasses__(), f"{kind.__name__} names no fix"

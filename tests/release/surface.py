@@ -75,12 +75,9 @@ def errors(classes: set[Any]) -> dict[str, list[int]]:
     """The exit codes of each error code."""
     exits: dict[str, set[int]] = {}
     for found in classes:
-        if issubclass(found, CwError) and not found.__name__.startswith("_"):
-            try:
-                code = found.__new__(found).code
-            except AttributeError:  # it relays the code of another error
-                continue
-            exits.setdefault(code, set()).add(int(found.exit_code))
+        # RemoteError relays the code of another error.
+        if issubclass(found, CwError) and not found.__name__.startswith(("_", "RemoteError")):
+            exits.setdefault(found.__new__(found).code, set()).add(int(found.exit_code))
     return {code: sorted(numbers) for code, numbers in exits.items()}
 
 

@@ -36,7 +36,7 @@ def test_nothing_that_a_release_offered_is_lost() -> None:
     assert lost == set(ON_PURPOSE)
 
 
-@pytest.mark.parametrize("module", ["node_worker", "policy.keeping", "policy.webhook"])
+@pytest.mark.parametrize("module", ["node_worker", "node.worker", "policy.keeping", "policy.webhook"])
 def test_running_agents_and_policy_runners_find_their_programs(module: str) -> None:
     """Without input each fails in its `main`. A shim that only imports would succeed."""
     words = [TODAY, "-I", "-m", f"cw_snapshot.coordinator.{module}"]

@@ -21,6 +21,7 @@ class BrokerGoneError(CwError):
     Fix: take again.
     """
 
+    code = "broker-gone"
     exit_code = ExitCode.LOST
 
 

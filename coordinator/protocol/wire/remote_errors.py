@@ -20,12 +20,8 @@ class RemoteError(CwError):
         self.plain = str(document["message"])
         """Without the node."""
         self.fix = document["fix"]
-        self.exit_code = ExitCode(document["exit_code"])  # type: ignore[misc]
-        self._code = document["code"]
-
-    @property
-    def code(self) -> str:
-        return str(self._code)
+        self.exit_code = ExitCode(document["exit_code"])
+        self.code = self._code = str(document["code"])  # released clients read `_code` from a pickle
 
 
 class NewerProtocolError(CwError):
@@ -34,6 +30,7 @@ class NewerProtocolError(CwError):
     Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
     """
 
+    code = "newer-protocol"
     exit_code = ExitCode.REFUSED
 
 

@@ -42,6 +42,7 @@ class CriuStayedRootError(CwError):
     Fix: use the criu of cw-snapshot's bundle (`cw-snapshot setup-criu`); a static one ignores our libraries.
     """
 
+    code = "criu-stayed-root"
     exit_code = ExitCode.REFUSED
 
 

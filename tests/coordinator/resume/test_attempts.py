@@ -36,24 +36,28 @@ from cw_snapshot.storage.retention import RetentionPolicy
 class DamagedError(CwError):
     """damaged"""
 
+    code = "damaged"
     exit_code = ExitCode.INTEGRITY
 
 
 class NotAliveError(CwError):
     """not alive"""
 
+    code = "not-alive"
     exit_code = ExitCode.ABORTED
 
 
 class DefectError(CwError):
     """a defect of ours"""
 
+    code = "defect"
     exit_code = ExitCode.INTERNAL
 
 
 class FilesError(CwError):
     """files differ"""
 
+    code = "files"
     exit_code = ExitCode.REFUSED
 
 
