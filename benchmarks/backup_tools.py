@@ -12,18 +12,18 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from cw_snapshot.coordinator.node.storing import begins
+from cw_snapshot.coordinator.node.operations.upload import begins
 from cw_snapshot.snapshot.files.sink import FileSink
-from cw_snapshot.snapshot.memory.spool import FileBytes
-from cw_snapshot.storage.backend import Backend
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.compression import Compression
-from cw_snapshot.storage.keys import Passphrase
-from cw_snapshot.storage.manifest import ManifestRef
-from cw_snapshot.storage.reader import TreeReader
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.urls import open_backend
-from cw_snapshot.storage.writer import TreeWriter
+from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
+from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.encryption.keys import Passphrase
+from cw_snapshot.storage.format.compression import Compression
+from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.read.reader import TreeReader
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.writer import TreeWriter
 
 SECRET = "benchmark"  # noqa: S105  # of repositories that live for minutes
 OUR_KEY = Passphrase(SECRET.encode(), "benchmark")

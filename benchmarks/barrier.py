@@ -17,18 +17,18 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.report import Report, Row, arguments, at_most
-from cw_snapshot.coordinator.lead.agent_links import NodeLinks
-from cw_snapshot.coordinator.lead.cluster import Cluster, answers_of, ask_all
-from cw_snapshot.coordinator.lead.conduct import Conductor
-from cw_snapshot.coordinator.limits import raise_descriptor_limit
+from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.operations.agent_transport import NodeLinks
+from cw_snapshot.coordinator.operations.phase_driver import Conductor
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import TAKE, Barrier, Outcome, Phase
 from cw_snapshot.coordinator.protocol.tls import Identity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
+from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
 from cw_snapshot.lab import certificates
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.index import ChunkIndex
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.write.broker import LocalBroker
 
 NODES = (16, 256, 4096)
 PROCESSES = 2

@@ -20,12 +20,12 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.report import Report, Row, against, arguments
-from cw_snapshot.coordinator.allocation import Ends
-from cw_snapshot.coordinator.lead.cluster import Cluster
-from cw_snapshot.coordinator.policy.clocks import Now
-from cw_snapshot.coordinator.policy.finding import running_jobs
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
+from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.slurm_allocation import Ends
 from tests.loopback import agent_on_loopback
 
 RUNNING = ("one", "two")

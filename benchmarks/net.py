@@ -23,8 +23,8 @@ from benchmarks import net_chaos
 from benchmarks.net_faults import Fault, Faults, Kind
 from benchmarks.report import Report, Row, against, arguments, at_least, at_most
 from cw_snapshot.lab import labs, namespaces
-from cw_snapshot.lab.plan import LabPlan
-from cw_snapshot.snapshot.network import plugin_control as net_control
+from cw_snapshot.lab.topology import LabPlan
+from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
 from tests.build import compile_c
 
 NICS = 4

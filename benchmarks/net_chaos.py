@@ -25,9 +25,9 @@ from typing import Any
 
 from benchmarks.net_faults import Fault, Faults, Kind, draw
 from cw_snapshot.lab import labs, namespaces
-from cw_snapshot.lab.plan import LabPlan
+from cw_snapshot.lab.topology import LabPlan
 from cw_snapshot.snapshot.native import net_plugin
-from cw_snapshot.snapshot.network import plugin_control as net_control
+from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
 from tests.build import compile_cc
 
 SOURCES = Path(__file__).parents[1]

@@ -16,7 +16,7 @@ from enum import StrEnum
 from types import TracebackType
 
 from cw_snapshot.lab import namespaces
-from cw_snapshot.lab.plan import LabPlan
+from cw_snapshot.lab.topology import LabPlan
 
 
 class Kind(StrEnum):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cw_snapshot.storage.backend import Backend, StoredObject
+from cw_snapshot.storage.backends.backend import Backend, StoredObject
+from cw_snapshot.storage.backends.layout import PACKS
 from cw_snapshot.storage.errors import ObjectMissingError
-from cw_snapshot.storage.layout import PACKS
 from cw_snapshot.storage.pages import Bytes
 
 

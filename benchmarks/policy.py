@@ -16,16 +16,16 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.report import Report, Row, arguments, at_most
-from cw_snapshot.coordinator.allocation import Ends
-from cw_snapshot.coordinator.policy.due import Outcome, Why
-from cw_snapshot.coordinator.policy.finding import running_jobs
-from cw_snapshot.coordinator.policy.memory import Memory, Story, Task
+from cw_snapshot.coordinator.policy.config.rules import Rules
+from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
+from cw_snapshot.coordinator.policy.jobs.state import Memory, Story, Task
 from cw_snapshot.coordinator.policy.metrics import Metrics
-from cw_snapshot.coordinator.policy.rules import Rules
 from cw_snapshot.coordinator.policy.runner import Runner, Surroundings
-from cw_snapshot.coordinator.policy.work import Work
-from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore, now_text
+from cw_snapshot.coordinator.policy.schedule.due import Outcome, Why
+from cw_snapshot.coordinator.policy.tasks import Work
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, now_text
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.slurm_allocation import Ends
 from cw_snapshot.snapshot.kernel import procfs
 
 JOBS = 1000

@@ -25,18 +25,18 @@ from blake3 import blake3
 
 from benchmarks.report import Report, Row, at_most, options_of
 from cw_snapshot.errors import CwError
-from cw_snapshot.storage import trash
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.commit import NodeManifest, SnapshotRef
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.catalog.retention import RetentionPolicy
 from cw_snapshot.storage.errors import PrunedMeanwhileError
-from cw_snapshot.storage.memory import BytesSink, BytesSource
-from cw_snapshot.storage.prune import PruneOptions, PruneResult, prune
-from cw_snapshot.storage.reader import TreeReader
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.retention import RetentionPolicy
-from cw_snapshot.storage.timely import commit_in_time
-from cw_snapshot.storage.urls import open_backend
-from cw_snapshot.storage.writer import TreeWriter
+from cw_snapshot.storage.format.commit import NodeManifest, SnapshotRef
+from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult, prune
+from cw_snapshot.storage.read.bytes_streams import BytesSink, BytesSource
+from cw_snapshot.storage.read.reader import TreeReader
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.safe_commit import commit_in_time
+from cw_snapshot.storage.write.writer import TreeWriter
 
 SECONDS, QUICK_SECONDS = 300, 30
 MEMORY, QUICK_MEMORY = 64 << 20, 16 << 20

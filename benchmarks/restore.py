@@ -17,9 +17,9 @@ from typing import Any
 from benchmarks.pause import engine
 from benchmarks.report import Report, Row, against, at_most, options_of
 from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.interfaces import Piece
-from cw_snapshot.storage.reader import TreeReader
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.read.reader import TreeReader
 from tests.engine import Engine, eventually, losses
 
 

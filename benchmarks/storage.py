@@ -23,11 +23,11 @@ from benchmarks.backup_tools import THREADS, Borg, Ours, Restic, Spent, Tool, sp
 from benchmarks.memory_images import Images, make_images
 from benchmarks.null_store import NullStore
 from benchmarks.report import Report, Row, against, options_of
-from cw_snapshot.storage.compression import Compression
+from cw_snapshot.storage.backends.layout import pack_name
+from cw_snapshot.storage.format.compression import Compression
 from cw_snapshot.storage.interfaces import Piece
-from cw_snapshot.storage.layout import pack_name
-from cw_snapshot.storage.plan import ReadLimits
-from cw_snapshot.storage.reader import TreeReader
+from cw_snapshot.storage.read.read_plan import ReadLimits
+from cw_snapshot.storage.read.reader import TreeReader
 from tests.s3.servers import KEYS, running, seaweedfs
 
 WIDTHS, QUICK_WIDTHS = (4096, 7168), (1024, 2048)

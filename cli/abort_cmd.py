@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import click
 
-from cw_snapshot.cli.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import Context, command, settings_options
 from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.abort import abort, ended_in
 from cw_snapshot.coordinator.records.operation_records import find_operation
+from cw_snapshot.coordinator.records.operations.abort import abort, ended_in
 from cw_snapshot.errors import ExitCode
 
 

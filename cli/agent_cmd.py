@@ -8,8 +8,8 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.command import Context, command, settings_options
-from cw_snapshot.cli.given_path import GivenPath
+from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.errors import ExitCode, UsageError
 
 _file = GivenPath()
@@ -40,7 +40,7 @@ def agent_command(
     cw-snapshot-coordinator. With --user-socket or --standby-dir, it can do without the network: leave out
     --node, --listen, --authority, --certificate and --key. It prints `ready` once it is listening.
     """
-    from cw_snapshot.coordinator.records.removal import expire_in_background
+    from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
 
     network = {"node": node, "listen": listen, "authority": authority, "certificate": certificate, "key": key}
     missing = [f"--{name}" for name, value in network.items() if not value]
@@ -60,7 +60,7 @@ def agent_command(
         identity = Identity(authority, certificate, key)
         server = serve(Agent(node, context.settings), listen, identity, lambda: None)
     else:
-        from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
+        from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
 
         recover_dead_operations()
     try:

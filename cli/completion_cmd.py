@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.command import command
+from cw_snapshot.cli.base.command import command
 
 SHELLS = {
     "bash": "bash-completion/completions/cw-snapshot",

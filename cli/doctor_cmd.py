@@ -6,8 +6,8 @@ import os
 
 import click
 
-from cw_snapshot.cli.command import Context, command, settings_options
-from cw_snapshot.coordinator.node.leftovers import Leftover, find_leftovers
+from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.coordinator.node.operations.cleanup import Leftover, find_leftovers
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.guard import JobHarmedError
@@ -46,12 +46,12 @@ def _print(findings: list[Finding]) -> None:
 @click.option("--fix", is_flag=True, help="Clean up after takes and restores that died.")
 def doctor_command(context: Context, fix: bool) -> int:
     """Check that this machine can take and restore snapshots, and find leftovers of dead operations."""
-    from cw_snapshot.snapshot.preflight.machine_checks import all_checks
+    from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
 
     findings = all_checks()
     if os.geteuid() == 0:
         if context.settings.cluster:
-            from cw_snapshot.coordinator.lead.flow_check import check_flows
+            from cw_snapshot.coordinator.diagnostics.restored_flows import check_flows
 
             findings += check_flows(context.settings.cluster)
         for leftover in find_leftovers():

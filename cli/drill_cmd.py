@@ -8,8 +8,8 @@ from datetime import timedelta
 
 import click
 
-from cw_snapshot.cli.command import Context, arguments, command, settings_options
-from cw_snapshot.cli.progress import Display
+from cw_snapshot.cli.base.command import Context, arguments, command, settings_options
+from cw_snapshot.cli.base.progress import Display
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 
@@ -47,8 +47,8 @@ def drill_command(context: Context, run_for: str, snapshot: str) -> None:
     The original job may keep running. The drill has no network and its own shared memory. Its writes go to
     memory and are discarded. It needs as much memory and CPU as the job.
     """
+    from cw_snapshot.coordinator.drill.progress_check import DrillReport
     from cw_snapshot.coordinator.drill.run import drill, isolated_command
-    from cw_snapshot.coordinator.drill.watch import DrillReport
 
     limit = parse_run_for(run_for)
     context.store()

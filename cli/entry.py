@@ -47,16 +47,16 @@ def main() -> None:
         _open_closed_streams()
         if not sys.flags.isolated:
             # numpy would start one thread per CPU for linear algebra that we never do. Jobs must not inherit
-            # the setting: coordinator/node/start.py checks the second variable.
+            # the setting: coordinator/node/jobs/start.py checks the second variable.
             if "OPENBLAS_NUM_THREADS" not in os.environ:
                 os.environ |= {"OPENBLAS_NUM_THREADS": "1", "CW_SNAPSHOT_OWN_OPENBLAS": "1"}
-            # Defer interrupts until a command starts (cli/command.py). Interpreter startup and some imports
-            # would turn them into other errors.
+            # Defer interrupts until a command starts (cli/base/command.py). Interpreter startup and some
+            # imports would turn them into other errors.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             os.execv(sys.executable, [sys.executable, "-I", "-m", "cw_snapshot.cli", *sys.argv[1:]])
         gc.disable()  # until a command starts: imports make many objects and little garbage
         from cw_snapshot.cli.main import run
-        from cw_snapshot.coordinator.limits import forbid_core_dumps
+        from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
 
         forbid_core_dumps()
         status = run()

@@ -6,13 +6,13 @@ from contextlib import nullcontext
 
 import click
 
-from cw_snapshot.cli.command import Context, command, settings_options
-from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
+from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.state import exclusive
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.snapshot import gpu_rescue
 from cw_snapshot.snapshot.kernel import tree
+from cw_snapshot.snapshot.take import gpu_rescue
 
 
 @command(

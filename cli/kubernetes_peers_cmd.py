@@ -10,8 +10,8 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.command import command, note
-from cw_snapshot.cli.given_path import GivenPath
+from cw_snapshot.cli.base.command import command, note
+from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.errors import ExitCode
 
 _NAME = r"[a-z0-9][a-z0-9.-]{0,252}"

@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
-from cw_snapshot.cli.command import Context, absolute, command, settings_options
-from cw_snapshot.cli.groups import Group
-from cw_snapshot.cli.tables import print_table
-from cw_snapshot.coordinator.limits import callers_core_limit
+from cw_snapshot.cli.base.command import Context, absolute, command, settings_options
+from cw_snapshot.cli.base.groups import Group
+from cw_snapshot.cli.base.tables import print_table
+from cw_snapshot.coordinator.resource_limits import callers_core_limit
 from cw_snapshot.coordinator.state import require_root
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.lab import host_names, labs, namespaces, network

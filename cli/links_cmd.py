@@ -12,14 +12,14 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.streams import nobody_reads
+from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.cli.links_report import print_test, verdict_lines
-from cw_snapshot.cli.nodes_option import NodeNames
-from cw_snapshot.cli.streams import nobody_reads
-from cw_snapshot.cli.tables import print_table, size_text
-from cw_snapshot.coordinator.lead.straggler_rules import Verdict, unknown
-from cw_snapshot.coordinator.node import links
-from cw_snapshot.coordinator.node.links import NicUse
+from cw_snapshot.coordinator.diagnostics.straggler_rules import Verdict, unknown
+from cw_snapshot.coordinator.node.monitoring import nic_usage
+from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.native import net_plugin, profiler_plugin
@@ -69,7 +69,8 @@ def links_command(
 ) -> int:
     """Show the links of JOB, and the rank, node or link that it waits for. Or test links before a job starts.
 
-    JOB must use our net plugin for NCCL (docs/links.md), our profiler plugin (docs/slow-ranks.md), or both.
+    JOB must use our net plugin for NCCL (docs/guides/network.md), our profiler plugin
+    (docs/guides/network.md), or both.
     --test needs only the agents, and saturates the links.
     """
     if sum((plugin or job is not None, profiler, test)) != 1:
@@ -89,7 +90,7 @@ def links_command(
 
 
 def _test(context: Context, nodes: list[str] | None, nics: str, within: float, factor: float) -> int:
-    from cw_snapshot.coordinator.lead.link_survey import survey
+    from cw_snapshot.coordinator.diagnostics.link_test import survey
 
     if nodes is None or len(nodes) < 2:
         raise UsageError(what="--test needs at least two nodes: give --nodes A,B")
@@ -127,18 +128,18 @@ def _show(context: Context, job: str, watch: bool, last: float) -> None:
         before, since = uses, asked
         uses, silent = _ask(context, job)
         asked = time.monotonic()
-        rates = links.rates(before, uses, asked - since)
+        rates = nic_usage.rates(before, uses, asked - since)
 
 
 def _ask(context: Context, job: str) -> tuple[list[NicUse], list[str]]:
     """The links of all ranks, and why those of some are not known."""
-    from cw_snapshot.coordinator.lead.cluster import ask_all
+    from cw_snapshot.coordinator.cluster.agents import ask_all
 
     cluster_job = context.store().on_nodes(job)
     processes: dict[str, list[dict[str, Any]]] = {}
     silent = []
     if cluster_job is None:
-        processes["-"] = links.of_processes(context.store().running(job).root_pid)
+        processes["-"] = nic_usage.of_processes(context.store().running(job).root_pid)
     else:
         with context.cluster().connect(cluster_job.nodes) as clients:
             trees = dict(enumerate(cluster_job.nodes))
@@ -152,20 +153,20 @@ def _ask(context: Context, job: str) -> tuple[list[NicUse], list[str]]:
             raise next(answer for answer in answers.values() if isinstance(answer, CwError))
     silent += [process["silent"] for found in processes.values() for process in found if "silent" in process]
     uses = [
-        use for node, found in processes.items() for process in found for use in links.uses(node, process)
+        use for node, found in processes.items() for process in found for use in nic_usage.uses(node, process)
     ]
     return sorted(uses, key=lambda use: (use.rank is None, use.rank or 0, use.node, use.pid)), silent
 
 
 def _judge(context: Context, job: str, seconds: float, silent: list[str]) -> Verdict:
-    from cw_snapshot.coordinator.lead.stragglers import look_back, verdict_of
-    from cw_snapshot.coordinator.node import waits
+    from cw_snapshot.coordinator.diagnostics.stragglers import look_back, verdict_of
+    from cw_snapshot.coordinator.node.monitoring import wait_times
 
     if silent:
         return unknown("a part of the job does not answer")
     if cluster_job := context.store().on_nodes(job):
         return look_back(cluster_job, context.cluster(), seconds)
-    return verdict_of([("-", waits.of_processes(context.store().running(job).root_pid, seconds))])
+    return verdict_of([("-", wait_times.of_processes(context.store().running(job).root_pid, seconds))])
 
 
 def _tell(silent: list[str], uses: list[NicUse]) -> None:

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.tables import cut, print_table, printable
-from cw_snapshot.coordinator.lead.link_faults import rate_text
+from cw_snapshot.cli.base.tables import cut, print_table, printable
+from cw_snapshot.coordinator.diagnostics.link_faults import rate_text
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.lead.link_survey import Report
-    from cw_snapshot.coordinator.lead.straggler_rules import Verdict
+    from cw_snapshot.coordinator.diagnostics.link_test import Report
+    from cw_snapshot.coordinator.diagnostics.straggler_rules import Verdict
 
 _PARTS = {"pair": "pair", "nic": "NIC", "switch": "switch side"}
 _MOST_FAULTS = 40

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.cli.tables import print_table, size_text
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.storage.errors import SnapshotNotFoundError
 
 if TYPE_CHECKING:
-    from cw_snapshot.storage.commit import Commit
+    from cw_snapshot.storage.format.commit import Commit
 
 
 def describe(commit: Commit, *, pinned: bool, marked: bool) -> dict[str, Any]:
@@ -59,10 +59,10 @@ def list_command(context: Context, job: str | None) -> int:
     A snapshot marked as bad is damaged or failed to restore; `latest:JOB` skips it. One marked as
     recoverable is not durable: it is in the nodes' caches, and only a recovery can use it.
     """
-    from cw_snapshot.coordinator.lead.drafts import Drafts, ordered_with
-    from cw_snapshot.storage.marks import bad_snapshots
-    from cw_snapshot.storage.order import clock_notes, timeline
-    from cw_snapshot.storage.pins import list_pins
+    from cw_snapshot.coordinator.cluster.cached_snapshots import Drafts, ordered_with
+    from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
+    from cw_snapshot.storage.catalog.order import clock_notes, timeline
+    from cw_snapshot.storage.catalog.pins import list_pins
 
     repository = context.repository()
     refs = repository.list_snapshots(job)

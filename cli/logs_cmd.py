@@ -13,10 +13,9 @@ from functools import cache, partial
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.cli.streams import Output, nobody_reads
-from cw_snapshot.coordinator.lead.placement import member_names
-from cw_snapshot.coordinator.node.logs import (
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.streams import Output, nobody_reads
+from cw_snapshot.coordinator.node.jobs.logs import (
     LogBlock,
     Prefixer,
     ReadLog,
@@ -24,7 +23,8 @@ from cw_snapshot.coordinator.node.logs import (
     read_log,
     read_to_present_end,
 )
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator.operations.placement import member_names
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 _POLL = timedelta(milliseconds=200)
@@ -92,7 +92,7 @@ def _reads_of(context: Context, job: ClusterJob, nodes: Sequence[str]) -> Iterat
         )
     names = member_names(job.nodes)
     wanted = [tree for tree, node in enumerate(job.nodes) if not nodes or node in nodes]
-    from cw_snapshot.coordinator.lead.move_verdict import located
+    from cw_snapshot.coordinator.cluster.interrupted_migration import located
 
     cluster, jobs = context.cluster(), context.store().cluster
     with ExitStack() as stack:

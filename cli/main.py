@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 import click
 
-from cw_snapshot.cli.command import arguments, note, report_error, unexpected, wants_json
-from cw_snapshot.cli.groups import FileGroup
-from cw_snapshot.cli.streams import Output, OutputLostError, make_streams_safe
-from cw_snapshot.coordinator.limits import raise_descriptor_limit
+from cw_snapshot.cli.base.command import arguments, note, report_error, unexpected, wants_json
+from cw_snapshot.cli.base.groups import FileGroup
+from cw_snapshot.cli.base.streams import Output, OutputLostError, make_streams_safe
+from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.signals import signal_behind
 from cw_snapshot.errors import CwError, ExitCode, SystemFailedError, UsageError
 
@@ -58,7 +58,7 @@ class CommandInterruptedError(CwError):
 
 def _print_version(ctx: click.Context, _: click.Parameter, given: bool) -> None:
     if given:
-        from cw_snapshot.cli.version import version_lines
+        from cw_snapshot.cli.base.version import version_lines
 
         click.echo("\n".join(version_lines()))  # one write: `| head -1` must not break the pipe
         ctx.exit()
@@ -113,7 +113,7 @@ def _status(given: list[str], output: Output) -> int:
 
     try:
         if given[:1] == ["__complete"]:
-            from cw_snapshot.cli.completing import complete
+            from cw_snapshot.cli.manual.completion import complete
 
             click.echo("\n".join(complete(main, given[1:])))
             return int(ExitCode.OK)

@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.cli.nodes_option import NodeNames
-from cw_snapshot.cli.progress import Display
-from cw_snapshot.cli.tables import printable, size_text
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.progress import Display
+from cw_snapshot.cli.base.tables import printable, size_text
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.findings import label, refusals, together
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.lead.move_plan import MoveReport
+    from cw_snapshot.coordinator.migration.plan import MoveReport
 
 
 @command(
@@ -99,10 +99,10 @@ def migrate_command(
     if settle:
         _settle(context, job, assume_dead)
         return
-    from cw_snapshot.coordinator.lead.agent_site import AgentSite
-    from cw_snapshot.coordinator.lead.migrate import migrate
-    from cw_snapshot.coordinator.lead.move_plan import MoveRequest
-    from cw_snapshot.coordinator.node.preflight import MoveRefusedError
+    from cw_snapshot.coordinator.migration.migrate import migrate
+    from cw_snapshot.coordinator.migration.plan import MoveRequest
+    from cw_snapshot.coordinator.node.operations.refusals import MoveRefusedError
+    from cw_snapshot.coordinator.operations.cluster_executor import AgentSite
 
     site = AgentSite(store, context.settings, [*known.nodes, *new])
     request = MoveRequest(job, old, new, interface, force)
@@ -146,8 +146,8 @@ def _print_report(report: MoveReport) -> None:
 
 
 def _settle(context: Context, job: str, assume_dead: tuple[str, ...]) -> None:
-    from cw_snapshot.coordinator.lead.migrate import refuse_if_waiting
-    from cw_snapshot.coordinator.lead.move_verdict import settle
+    from cw_snapshot.coordinator.cluster.interrupted_migration import settle
+    from cw_snapshot.coordinator.migration.migrate import refuse_if_waiting
 
     jobs = context.store().cluster
     with jobs.alone(job):

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.command import Context, command, settings_options
-from cw_snapshot.cli.given_path import GivenPath
+from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.path_option import GivenPath
 
 
 @command("check", meanings={})
@@ -15,7 +15,7 @@ from cw_snapshot.cli.given_path import GivenPath
 @click.argument("file", type=GivenPath())
 def check_command(context: Context, file: Path) -> None:
     """Check the policy FILE and report every error with its line and field."""
-    from cw_snapshot.coordinator.policy.reading import read_policy
+    from cw_snapshot.coordinator.policy.config.parser import read_policy
 
     document = read_policy(file)
     names = [policy.name for policy in document.policies]

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.cli.given_path import GivenPath
-from cw_snapshot.cli.tables import print_table, size_text
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.policy.explain import Explanation
-    from cw_snapshot.coordinator.policy.own_checkpoints import Comparison
+    from cw_snapshot.coordinator.policy.explain.explanation import Explanation
+    from cw_snapshot.coordinator.policy.explain.own_checkpoints import Comparison
 
 
 @command("explain", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -54,10 +54,10 @@ def explain_command(
     Changes nothing and needs no runner.
 
     With --goodput, shows whether snapshots, migration, the job's own checkpoints or a mix lose least. FILE
-    is then optional and holds the inputs (docs/goodput.md). That needs no root, policy or repository.
+    is then optional and holds the inputs (docs/guides/goodput.md). That needs no root, policy or repository.
     """
     if goodput:
-        from cw_snapshot.cli.goodput_output import explain_goodput
+        from cw_snapshot.cli.goodput_cmd import explain_goodput
 
         if only is not None or picture is not None:
             raise UsageError(what="--goodput can't be combined with --job or --plot")
@@ -73,24 +73,27 @@ def explain_command(
 
 
 def _explain(context: Context, only: str | None, picture: Path | None, file: Path) -> None:
-    from cw_snapshot.coordinator.allocation import Ends
-    from cw_snapshot.coordinator.policy import clocks, explain, finding, memory, reading
-    from cw_snapshot.coordinator.policy.charts import Charts
+    from cw_snapshot.coordinator.policy.config import parser
+    from cw_snapshot.coordinator.policy.config.settings import settings_of
+    from cw_snapshot.coordinator.policy.explain import explanation
+    from cw_snapshot.coordinator.policy.healing.state_store import Charts
+    from cw_snapshot.coordinator.policy.jobs import discovery, state
     from cw_snapshot.coordinator.policy.runner import runner_works
-    from cw_snapshot.coordinator.policy.settings import settings_of
+    from cw_snapshot.coordinator.policy.schedule import clocks
+    from cw_snapshot.coordinator.slurm_allocation import Ends
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.store()
-    document = reading.read_policy(file)
+    document = parser.read_policy(file)
     settings = settings_of(document, context.settings)
     now = clocks.Now.read()
-    jobs = [job for job in finding.running_jobs(settings, now, note, Ends()) if only in (None, job.id)]
+    jobs = [job for job in discovery.running_jobs(settings, now, note, Ends()) if only in (None, job.id)]
     if only is not None and not jobs:
         raise UsageError(what=f"no job {only} runs here")
     repository = replace(context, settings=settings).repository()
-    known = memory.Memory(settings.state_dir, boot_id())
+    known = state.Memory(settings.state_dir, boot_id())
     charts = Charts(settings.state_dir, boot_id())
-    found = explain.explain(
+    found = explanation.explain(
         document, jobs, lambda job: known.of(job, now, runs=True), repository, now, charts
     )
     if picture is not None:
@@ -139,7 +142,7 @@ def _print(found: list[Explanation]) -> None:
 
 
 def _print_comparison(c: Comparison) -> None:
-    from cw_snapshot.coordinator.policy.own_checkpoints import FORMULA
+    from cw_snapshot.coordinator.policy.explain.own_checkpoints import FORMULA
 
     every = f"{c.interval_seconds:.0f} s"
     click.echo(
@@ -156,7 +159,7 @@ def _print_comparison(c: Comparison) -> None:
 
 
 def _plot(target: Path, found: list[Explanation]) -> None:
-    from cw_snapshot.coordinator.policy.plot import plot
+    from cw_snapshot.coordinator.policy.explain.plot import plot
 
     measured = {job.job: job.measured for job in found if job.measured is not None}
     if not measured:

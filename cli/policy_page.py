@@ -31,9 +31,9 @@ from urllib.parse import urlsplit
 
 from prometheus_client import CollectorRegistry, Metric, MetricsHandler
 
-from cw_snapshot.coordinator.limits import forbid_core_dumps
-from cw_snapshot.coordinator.policy.commands import OURS
+from cw_snapshot.coordinator.policy.subprocesses import OURS
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
+from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import UsageError
 

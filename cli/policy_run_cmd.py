@@ -8,8 +8,8 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.cli.given_path import GivenPath
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -52,22 +52,22 @@ def run_command(
     import asyncio
 
     from cw_snapshot.cli.policy_page import Server
-    from cw_snapshot.coordinator.allocation import Ends
-    from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
-    from cw_snapshot.coordinator.policy.cached import CachedTakes
-    from cw_snapshot.coordinator.policy.case import Shared
-    from cw_snapshot.coordinator.policy.charts import Charts
-    from cw_snapshot.coordinator.policy.document import PolicyDocument
-    from cw_snapshot.coordinator.policy.finding import running_jobs
-    from cw_snapshot.coordinator.policy.healer import Healer
-    from cw_snapshot.coordinator.policy.memory import Memory
+    from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
+    from cw_snapshot.coordinator.policy.config.model import PolicyDocument
+    from cw_snapshot.coordinator.policy.config.parser import read_policy
+    from cw_snapshot.coordinator.policy.config.settings import settings_of
+    from cw_snapshot.coordinator.policy.healing.healer import Healer
+    from cw_snapshot.coordinator.policy.healing.state_store import Charts
+    from cw_snapshot.coordinator.policy.healing.supervisor import Shared
+    from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
+    from cw_snapshot.coordinator.policy.jobs.pods import PodFacts
+    from cw_snapshot.coordinator.policy.jobs.recoverable_takes import CachedTakes
+    from cw_snapshot.coordinator.policy.jobs.state import Memory
     from cw_snapshot.coordinator.policy.metrics import Metrics
-    from cw_snapshot.coordinator.policy.pod_facts import PodFacts
-    from cw_snapshot.coordinator.policy.reading import read_policy
     from cw_snapshot.coordinator.policy.runner import Runner, Surroundings, only_runner
-    from cw_snapshot.coordinator.policy.settings import settings_of
-    from cw_snapshot.coordinator.policy.work import RealWork
-    from cw_snapshot.coordinator.records.removal import expire_in_background
+    from cw_snapshot.coordinator.policy.tasks import RealWork
+    from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
+    from cw_snapshot.coordinator.slurm_allocation import Ends
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.store()
@@ -112,7 +112,7 @@ def run_command(
 def _try_store(settings: Settings) -> None:
     """Report repository problems now rather than at the first take. An unreachable store may be back by
     then."""
-    from cw_snapshot.coordinator.opening import open_repository
+    from cw_snapshot.coordinator.open_repository import open_repository
 
     try:
         open_repository(settings)

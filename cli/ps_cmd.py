@@ -6,11 +6,11 @@ from dataclasses import asdict
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.cli.tables import cut, print_table, printable
-from cw_snapshot.coordinator.records import start_findings
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
-from cw_snapshot.coordinator.records.jobs import JobState, JobView, readable, to_json
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.tables import cut, print_table, printable
+from cw_snapshot.coordinator.records.jobs import start_findings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, readable, to_json
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
@@ -33,7 +33,7 @@ def _state(context: Context, job: ClusterJob, unknown: set[str], listed: set[str
     :param unknown: collects the reasons, which many jobs share.
     :param listed: the jobs that have not been seen to end.
     """
-    from cw_snapshot.coordinator.lead.cluster_jobs import follow, note_if_ended
+    from cw_snapshot.coordinator.cluster.jobs import follow, note_if_ended
     from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
     try:

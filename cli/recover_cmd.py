@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.command import Context, command, importing, note, settings_options
-from cw_snapshot.cli.nodes_option import NodeNames
-from cw_snapshot.cli.progress import Display
-from cw_snapshot.cli.tables import printable
+from cw_snapshot.cli.base.command import Context, command, importing, note, settings_options
+from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.progress import Display
+from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.recovery.reports import RecoverReport
@@ -90,7 +90,7 @@ def recover_command(
     """
     with importing():
         from cw_snapshot.coordinator.recovery.recover import RecoverRequest, Recovery
-        from cw_snapshot.coordinator.recovery.steps import USUAL
+        from cw_snapshot.coordinator.recovery.step_numbers import USUAL
 
     try:
         limit = parse_duration(wait)

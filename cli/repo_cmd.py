@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from cw_snapshot.cli.groups import FileGroup
+from cw_snapshot.cli.base.groups import FileGroup
 
 REPO_COMMANDS = {
     "init": "create an empty repository",

@@ -9,28 +9,22 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cw_snapshot.cli.command import (
-    Context,
-    command,
-    note,
-    settings_options,
-    warn_of_conditions,
-)
-from cw_snapshot.cli.given_path import GivenPath
-from cw_snapshot.cli.passphrases import ask_passphrase, can_ask
-from cw_snapshot.cli.progress import Display
-from cw_snapshot.cli.tables import print_table, size_text
-from cw_snapshot.coordinator.priority import yield_to_job
+from cw_snapshot.cli.base.command import Context, command, note, settings_options, warn_of_conditions
+from cw_snapshot.cli.base.passphrases import ask_passphrase, can_ask
+from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.cli.base.progress import Display
+from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.thread_priority import yield_to_job
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.errors import IntegrityError, KeyNeededError, SnapshotNotFoundError
 
 if TYPE_CHECKING:
-    from cw_snapshot.storage.commit import SnapshotRef
+    from cw_snapshot.storage.catalog.repository import Repository
+    from cw_snapshot.storage.encryption.keys import Secret
+    from cw_snapshot.storage.format.commit import SnapshotRef
     from cw_snapshot.storage.interfaces import ChunkBroker
-    from cw_snapshot.storage.keys import Secret
-    from cw_snapshot.storage.repository import Repository
-    from cw_snapshot.storage.writer import TreeWriter, WriteStats
+    from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
 
 _file = GivenPath()
 
@@ -83,8 +77,8 @@ def chosen(
 
 def _open_target(url: str, passphrase_file: Path | None, key_file: Path | None) -> Repository:
     """Open the target repository. The keys in the settings belong to the source."""
-    from cw_snapshot.coordinator.opening import read_key_file, read_passphrase
-    from cw_snapshot.storage.repository import Repository
+    from cw_snapshot.coordinator.open_repository import read_key_file, read_passphrase
+    from cw_snapshot.storage.catalog.repository import Repository
 
     keys: list[Secret] = [read_passphrase(passphrase_file)] if passphrase_file else []
     keys += [read_key_file(key_file)] if key_file else []
@@ -135,9 +129,9 @@ def copy_command(
     cw-snapshot repo copy latest:llama --to s3://bucket/backup
     cw-snapshot repo copy --all --to /mnt/backup
     """
-    from cw_snapshot.coordinator.node.storing import share_memory, tree_writer
-    from cw_snapshot.storage.copying import SnapshotCopier
-    from cw_snapshot.storage.writer import WriteStats
+    from cw_snapshot.coordinator.node.operations.upload import share_memory, tree_writer
+    from cw_snapshot.storage.write.copier import SnapshotCopier
+    from cw_snapshot.storage.write.writer import WriteStats
 
     source = context.repository()
     target = _open_target(to, to_passphrase_file, to_key_file)

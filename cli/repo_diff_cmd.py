@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.cli.tables import cut, print_table, printable, size_text
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.tables import cut, print_table, printable, size_text
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.redaction import Redactor
 from cw_snapshot.errors import ExitCode
@@ -17,7 +17,7 @@ from cw_snapshot.errors import ExitCode
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.inspect.diff import Change, Pair, ProcessDiff, SnapshotDiff, TreeDiff
     from cw_snapshot.coordinator.inspect.view import FileView
-    from cw_snapshot.storage.commit import Commit
+    from cw_snapshot.storage.format.commit import Commit
 
 _LONGEST_COMMAND = 60
 _MOST_FILES = 20

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.command import Context, absolute, command, note, settings_options
-from cw_snapshot.cli.given_path import GivenPath
-from cw_snapshot.cli.progress import Display
+from cw_snapshot.cli.base.command import Context, absolute, command, note, settings_options
+from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.cli.base.progress import Display
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 

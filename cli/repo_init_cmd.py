@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options, warn_of_conditions
-from cw_snapshot.cli.passphrases import ask_new_passphrase
+from cw_snapshot.cli.base.command import Context, command, note, settings_options, warn_of_conditions
+from cw_snapshot.cli.base.passphrases import ask_new_passphrase
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.state import require_root
 from cw_snapshot.errors import ExitCode, UsageError
@@ -25,9 +25,9 @@ def init_command(context: Context, encrypt: bool) -> None:
     With --encrypt, the passphrase or key file you give, or both, become the first keys. If you give neither,
     the command prompts for a passphrase. If you lose all keys, you lose all snapshots.
     """
-    from cw_snapshot.coordinator.opening import given_keys, repository_url
-    from cw_snapshot.storage.repository import Repository
-    from cw_snapshot.storage.urls import open_backend
+    from cw_snapshot.coordinator.open_repository import given_keys, repository_url
+    from cw_snapshot.storage.backends.urls import open_backend
+    from cw_snapshot.storage.catalog.repository import Repository
 
     require_root()
     url = repository_url(context.settings)

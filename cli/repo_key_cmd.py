@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.cli.given_path import GivenPath
-from cw_snapshot.cli.groups import Group
-from cw_snapshot.cli.passphrases import ask_new_passphrase
-from cw_snapshot.cli.tables import print_table
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.groups import Group
+from cw_snapshot.cli.base.passphrases import ask_new_passphrase
+from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.cli.base.tables import print_table
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
-    from cw_snapshot.storage.keyring import Keyring
-    from cw_snapshot.storage.keys import StoredKey, WrappingSecret
-    from cw_snapshot.storage.repository import Repository
+    from cw_snapshot.storage.catalog.repository import Repository
+    from cw_snapshot.storage.encryption.keyring import Keyring
+    from cw_snapshot.storage.encryption.keys import StoredKey, WrappingSecret
 
 
 @click.group("key", cls=Group)
@@ -32,7 +32,7 @@ def key_command() -> None:
 
 def _keyring(repository: Repository) -> tuple[Keyring, bytes]:
     """The keys of a repository, and the master key they wrap."""
-    from cw_snapshot.storage.keyring import Keyring
+    from cw_snapshot.storage.encryption.keyring import Keyring
 
     master = repository.config.master
     if master is None:
@@ -74,8 +74,8 @@ def add_command(
 
     A key file is any file of at least 32 random bytes; `head -c 32 /dev/urandom >FILE` makes one.
     """
-    from cw_snapshot.coordinator.opening import read_key_file, read_passphrase
-    from cw_snapshot.storage.keys import LONGEST_LABEL
+    from cw_snapshot.coordinator.open_repository import read_key_file, read_passphrase
+    from cw_snapshot.storage.encryption.keys import LONGEST_LABEL
 
     if new_passphrase_file is not None and new_key_file is not None:
         raise UsageError(what="add one key at a time: give --new-passphrase-file or --new-key-file")
@@ -114,7 +114,7 @@ def remove_command(context: Context, key: str) -> None:
     """Remove KEY, an id from `list`, so that its passphrase or file no longer opens the repository.
 
     You can't remove the key that this command uses, so a working key always remains. Anyone who held KEY may
-    have kept what it unlocks: see docs/repository.md.
+    have kept what it unlocks: see docs/guides/repositories.md.
     """
     repository = context.repository()
     with audit.on_repository(context.settings, "key-remove", repository, key=key):

@@ -9,16 +9,16 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.cli.tables import size_text
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.cli.verify_cmd import parse_share
 from cw_snapshot.coordinator.settings import parse_age, parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.storage.errors import SnapshotNotFoundError
 
 if TYPE_CHECKING:
-    from cw_snapshot.storage.prune import PruneOptions, PruneResult
-    from cw_snapshot.storage.retention import RetentionPolicy
+    from cw_snapshot.storage.catalog.retention import RetentionPolicy
+    from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult
 
 _RULES = {
     "last": "the newest N snapshots",
@@ -50,7 +50,7 @@ def _duration(text: str, flag: str, parse: Callable[[str], timedelta] = parse_du
 
 
 def _policy(counts: dict[str, int], within: str | None, zone: str) -> RetentionPolicy:
-    from cw_snapshot.storage.retention import RetentionPolicy
+    from cw_snapshot.storage.catalog.retention import RetentionPolicy
 
     try:
         where = ZoneInfo(zone)
@@ -128,7 +128,7 @@ def prune_command(
     uses the repository, and run `repo prune --alone --grace 0`.
     """
     from cw_snapshot.coordinator.records import audit
-    from cw_snapshot.storage.prune import PruneOptions, prune
+    from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
 
     options = PruneOptions(
         policy=_policy({name: counts[f"keep_{name}"] for name in _RULES}, keep_within, time_zone),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from cw_snapshot.cli.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import Context, command, settings_options
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
@@ -16,7 +16,7 @@ def repair_index_command(context: Context) -> int:
 
     Safe to interrupt, to repeat, and to run during a take.
     """
-    from cw_snapshot.storage.rebuild import rebuild_index
+    from cw_snapshot.storage.maintenance.rebuild_index import rebuild_index
 
     repository = context.repository()
     with audit.on_repository(context.settings, "repair-index", repository):

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.cli.tables import print_table, size_text
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.errors import ExitCode
 
 if TYPE_CHECKING:
-    from cw_snapshot.storage.stats import RepositoryStats, Usage
+    from cw_snapshot.storage.maintenance.stats import RepositoryStats, Usage
 
 
 def _saved(before: int, after: int) -> str:
@@ -47,7 +47,7 @@ def stats_command(context: Context) -> int:
     Each percentage refers to what remains after the previous line. Data that several jobs share counts in
     each job's row. `repo prune` frees garbage; running takes also account for some.
     """
-    from cw_snapshot.storage.stats import measure
+    from cw_snapshot.storage.maintenance.stats import measure
 
     stats = measure(context.repository(), threads=context.settings.threads)
     document = {

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.command import Context, command, settings_options
-from cw_snapshot.cli.tables import size_text
+from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.cli.verify_cmd import any_seed, parse_share, print_problems
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
-    from cw_snapshot.storage.verify_all import RepositoryVerifyResult
+    from cw_snapshot.storage.maintenance.verify_repository import RepositoryVerifyResult
 
 
 def _print(result: RepositoryVerifyResult, *, marked: bool, everything: bool) -> None:
@@ -53,9 +53,9 @@ def verify_command(
     damaged packs. A take that stores the same pages again also repairs older snapshots; `verify SNAP --mark`
     then clears the mark.
     """
-    from cw_snapshot.coordinator.lead.drafts import Drafts
-    from cw_snapshot.storage.marks import distrust_packs, mark_bad
-    from cw_snapshot.storage.verify_all import verify_repository
+    from cw_snapshot.coordinator.cluster.cached_snapshots import Drafts
+    from cw_snapshot.storage.catalog.bad_marks import distrust_packs, mark_bad
+    from cw_snapshot.storage.maintenance.verify_repository import verify_repository
 
     if read_data and sample is not None:
         raise UsageError(what="--read-data reads everything and --sample only a part: give one of them")

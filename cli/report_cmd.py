@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.command import Context, absolute, command, note, settings_options
-from cw_snapshot.cli.tables import size_text
+from cw_snapshot.cli.base.command import Context, absolute, command, note, settings_options
+from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.operation_records import find_operation
 from cw_snapshot.coordinator.settings import parse_duration
@@ -96,7 +96,7 @@ def _target(output: str | None, name: str, *, force: bool) -> Path:
 
 
 def _page(context: Context, output: str | None, timeout: str, *, force: bool) -> None:
-    from cw_snapshot.cli.report_page import render
+    from cw_snapshot.cli.status_page.page import render
     from cw_snapshot.coordinator.inspect.overview import overview
     from cw_snapshot.coordinator.inspect.report_bundle import write_private
     from cw_snapshot.coordinator.inspect.risk import Level

@@ -10,13 +10,21 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.shell_completion import CompletionItem
 
-from cw_snapshot.cli.command import Command, Context, absolute, command, importing, note, settings_options
-from cw_snapshot.cli.nodes_option import NodeNames
-from cw_snapshot.cli.progress import Display
-from cw_snapshot.cli.tables import printable, size_text
-from cw_snapshot.coordinator.records import start_findings
+from cw_snapshot.cli.base.command import (
+    Command,
+    Context,
+    absolute,
+    command,
+    importing,
+    note,
+    settings_options,
+)
+from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.progress import Display
+from cw_snapshot.cli.base.tables import printable, size_text
+from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, label, together
 
 if TYPE_CHECKING:
@@ -161,11 +169,11 @@ def restore_command(
     A container's snapshot needs --into: a new container of the same image that waits, as in `sleep infinity`.
     """
     with importing():
-        from cw_snapshot.coordinator.lead.finding import site_on
-        from cw_snapshot.coordinator.lead.requests import RestoreRequest
-        from cw_snapshot.coordinator.lead.restore import restore
-        from cw_snapshot.coordinator.node.targets import named_target
-        from cw_snapshot.storage.marks import bad_snapshots
+        from cw_snapshot.coordinator.node.jobs.containers import named_target
+        from cw_snapshot.coordinator.operations.executor_choice import site_on
+        from cw_snapshot.coordinator.operations.requests import RestoreRequest
+        from cw_snapshot.coordinator.operations.restore import restore
+        from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
 
     policy, folder = files or (FilePolicy.REFUSE, None)
     if nodes is None and assume_dead:

@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.command import Context, command, importing, note, settings_options
+from cw_snapshot.cli.base.command import Context, command, importing, note, settings_options
+from cw_snapshot.cli.base.notice_options import notice_of, notice_options
+from cw_snapshot.cli.base.start_options import start_options, tell_findings, tell_start
 from cw_snapshot.cli.logs_cmd import follow_output
-from cw_snapshot.cli.notice_options import notice_of, notice_options
 from cw_snapshot.cli.restore_cmd import FilesPolicy
-from cw_snapshot.cli.start_options import start_options, tell_findings, tell_start
-from cw_snapshot.coordinator.allocation import requeue, started_again
-from cw_snapshot.coordinator.node.start import StartRequest
-from cw_snapshot.coordinator.resume.notice import Notice
+from cw_snapshot.coordinator.node.jobs.start import StartRequest
+from cw_snapshot.coordinator.resume.preemption import Notice
 from cw_snapshot.coordinator.signals import interruptible, signal_behind
+from cw_snapshot.coordinator.slurm_allocation import requeue, started_again
 from cw_snapshot.errors import CwError, ExitCode, UsageError
-from cw_snapshot.snapshot.files.rules import FilePolicy
-from cw_snapshot.storage.owners import of_user
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.storage.catalog.owners import of_user
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.resume.supervised import Files, Supervised
@@ -137,7 +137,7 @@ def _supervised(context: Context, request: StartRequest, files: Files, nodes: li
     repository, settings = context.repository(), context.settings
     if nodes is None:
         return OnThisNode(request, repository, settings, files, note)
-    from cw_snapshot.coordinator.resume.supervised_nodes import OnNodes
+    from cw_snapshot.coordinator.resume.supervised_cluster import OnNodes
 
     again = started_again(os.environ)
     return OnNodes(request, repository, settings, files, context.cluster(), nodes, note, again)

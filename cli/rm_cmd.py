@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import click
 
-from cw_snapshot.cli.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import Context, command, settings_options
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.errors import SnapshotPinnedError
 
@@ -37,12 +37,12 @@ def rm_command(context: Context, force: bool, jobs: tuple[str, ...], snapshots: 
     if bool(jobs) == bool(snapshots) or (jobs and force):
         raise UsageError(what="give either snapshots, with --force if needed, or --job JOB")
     if jobs:
-        from cw_snapshot.cli.rm_jobs import remove_jobs
+        from cw_snapshot.cli.rm_job_cmd import remove_jobs
 
         remove_jobs(context, jobs)
         return
-    from cw_snapshot.coordinator.lead.drafts import Drafts
-    from cw_snapshot.storage.pins import list_pins, unpin
+    from cw_snapshot.coordinator.cluster.cached_snapshots import Drafts
+    from cw_snapshot.storage.catalog.pins import list_pins, unpin
 
     repository = context.repository()
     names: list[str] = []

@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.cli.start_options import start_options, tell_findings, tell_start
-from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.start_options import start_options, tell_findings, tell_start
+from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment, start_job
 from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.jobs import JobState
-from cw_snapshot.coordinator.records.stopping import wait
+from cw_snapshot.coordinator.records.jobs.local import JobState
+from cw_snapshot.coordinator.records.jobs.termination import wait
 from cw_snapshot.errors import ExitCode, UsageError
 
 
@@ -100,9 +100,9 @@ def _refuse_if_on_nodes(context: Context, job: str, assume_dead: tuple[str, ...]
         nodes = ", ".join(known.nodes)
         note(f"note: {job} was a job on {nodes} too; without a cluster file they can't be asked")
     else:
-        from cw_snapshot.coordinator.lead import cluster_jobs
+        from cw_snapshot.coordinator.cluster import jobs
 
-        cluster_jobs.refuse_if_running(job, known.may_run_on, context.cluster(), assume_dead)
+        jobs.refuse_if_running(job, known.may_run_on, context.cluster(), assume_dead)
 
 
 def _on_nodes(
@@ -115,7 +115,8 @@ def _on_nodes(
     *,
     wait_for_end: bool,
 ) -> int:
-    from cw_snapshot.coordinator.lead import cluster_jobs, cluster_wait
+    from cw_snapshot.coordinator.cluster import jobs as cluster_jobs
+    from cw_snapshot.coordinator.cluster import wait
 
     cluster = context.cluster()
     jobs = context.store().cluster
@@ -128,7 +129,7 @@ def _on_nodes(
     if not wait_for_end:
         return 0
     try:
-        ended = cluster_wait.wait(context.settings.state_dir, job, cluster, note)
+        ended = wait.wait(context.settings.state_dir, job, cluster, note)
     except KeyboardInterrupt:
         note(f"interrupted; job {job.id} runs on")
         return int(ExitCode.ABORTED)

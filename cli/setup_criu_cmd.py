@@ -6,7 +6,7 @@ import re
 
 import click
 
-from cw_snapshot.cli.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import Context, command, settings_options
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.criu.binary import find_criu, usable_criu
 from cw_snapshot.snapshot.native import bundle_dir

@@ -9,7 +9,7 @@ import click
 
 from cw_snapshot.cli.completion_cmd import SHELLS, script
 from cw_snapshot.cli.main import main
-from cw_snapshot.cli.man_pages import pages
+from cw_snapshot.cli.manual.man_pages import pages
 
 
 def write(share: Path) -> None:

@@ -8,11 +8,11 @@ from typing import Any
 
 import click
 
-from cw_snapshot.cli.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.tables import cut, printable, size_text
+from cw_snapshot.cli.base.take_output import compared_lines
 from cw_snapshot.cli.list_cmd import describe
-from cw_snapshot.cli.tables import cut, printable, size_text
-from cw_snapshot.cli.take_report import compared_lines
-from cw_snapshot.coordinator.node.job_secrets import NET_KEY
+from cw_snapshot.coordinator.node.jobs.secret_variables import NET_KEY
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
 from cw_snapshot.errors import ExitCode
@@ -84,8 +84,8 @@ def show_command(context: Context, environment: bool, secrets: bool, snapshot: s
     Values that look secret in environments and command lines are hidden.
     """
     from cw_snapshot.coordinator.inspect.tree_document import tree_documents
-    from cw_snapshot.storage.marks import bad_snapshots
-    from cw_snapshot.storage.pins import is_pinned
+    from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
+    from cw_snapshot.storage.catalog.pins import is_pinned
 
     repository = context.repository()
     commit = repository.read_commit(repository.find(snapshot))

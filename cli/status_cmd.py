@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.cli.tables import cut, print_table, size_text
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.tables import cut, print_table, size_text
 from cw_snapshot.coordinator.records.operation_records import (
     DIED,
     ELSEWHERE,

@@ -6,13 +6,13 @@ from datetime import timedelta
 
 import click
 
-from cw_snapshot.cli.command import Context, command, settings_options
-from cw_snapshot.coordinator import acting
+from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.jobs import to_json
+from cw_snapshot.coordinator.records.jobs.local import to_json
+from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
-from cw_snapshot.coordinator.records.stopping import stop
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 
@@ -53,10 +53,10 @@ def _stop(context: Context, job: str, limit: timedelta, assume_dead: tuple[str, 
     if (operation := running_restore(context.settings.state_dir, job)) is not None:
         raise JobIsRestoredError(job=job, operation=operation)
     known = store.on_nodes(job)
-    search = context.settings.cluster is not None and acting.ordinary_user() is None
+    search = context.settings.cluster is not None and caller_context.ordinary_user() is None
     if known is not None or (search and not store.knows(job)):
-        from cw_snapshot.coordinator.lead.cluster_jobs import end
-        from cw_snapshot.coordinator.lead.drafts import Drafts
+        from cw_snapshot.coordinator.cluster.cached_snapshots import Drafts
+        from cw_snapshot.coordinator.cluster.jobs import end
 
         if known is not None:
             known = store.cluster.keep_down(known)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.command import (
+from cw_snapshot.cli.base.command import (
     Context,
     command,
     importing,
@@ -15,10 +15,10 @@ from cw_snapshot.cli.command import (
     settings_options,
     warn_of_conditions,
 )
-from cw_snapshot.cli.notice_options import notice_of, notice_options
-from cw_snapshot.cli.progress import Display
-from cw_snapshot.cli.take_report import print_plan, print_report, seconds_text
-from cw_snapshot.coordinator.records.jobs import JobNotRunningError, JobState
+from cw_snapshot.cli.base.notice_options import notice_of, notice_options
+from cw_snapshot.cli.base.progress import Display
+from cw_snapshot.cli.base.take_output import print_plan, print_report, seconds_text
+from cw_snapshot.coordinator.records.jobs.local import JobNotRunningError, JobState
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.findings import label, together
 
@@ -77,7 +77,9 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
     help="First collapse small pages into huge pages. Shortens the pause; costs seconds of CPU per GiB.",
 )
 @click.option(
-    "--gpu", is_flag=True, help="The job may use NVIDIA GPUs. Not yet tried on a real one; see docs/gpu.md."
+    "--gpu",
+    is_flag=True,
+    help="The job may use NVIDIA GPUs. Not yet tried on a real one; see docs/guides/gpu.md.",
 )
 @click.option(
     "--force",
@@ -116,11 +118,11 @@ def take_command(
     cw-snapshot take llama --on-signal USR1 --grace 60s --stop
     """
     with importing():
-        from cw_snapshot.coordinator.lead.finding import site_of
-        from cw_snapshot.coordinator.lead.requests import TakeRequest
-        from cw_snapshot.coordinator.lead.take import plan_take, take
-        from cw_snapshot.coordinator.node.targets import job_in
-        from cw_snapshot.snapshot.runtimes.finding import by_name, by_pod
+        from cw_snapshot.coordinator.node.jobs.containers import job_in
+        from cw_snapshot.coordinator.operations.executor_choice import site_of
+        from cw_snapshot.coordinator.operations.requests import TakeRequest
+        from cw_snapshot.coordinator.operations.take import plan_take, take
+        from cw_snapshot.snapshot.runtimes.lookup import by_name, by_pod
 
     notice = notice_of(on_signal, grace)
     if notice and plan:

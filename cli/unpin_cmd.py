@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from cw_snapshot.cli.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import Context, command, settings_options
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
@@ -17,7 +17,7 @@ def unpin_command(context: Context, snapshots: tuple[str, ...]) -> None:
 
     SNAP is an id, a unique prefix of one, a name, or latest:JOB.
     """
-    from cw_snapshot.storage.pins import unpin
+    from cw_snapshot.storage.catalog.pins import unpin
 
     repository = context.repository()
     refs = [repository.find(token) for token in snapshots]

@@ -21,14 +21,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.cli import main as command_line
-from cw_snapshot.cli import user_client as packets
-from cw_snapshot.cli import user_limits
-from cw_snapshot.cli.command import report_error, wants_json
-from cw_snapshot.cli.user_rules import OnlyForRootError, Request, check
-from cw_snapshot.coordinator import acting
-from cw_snapshot.coordinator.node import confines, local_socket
+from cw_snapshot.cli.base import user_client as packets
+from cw_snapshot.cli.base import user_limits
+from cw_snapshot.cli.base.command import report_error, wants_json
+from cw_snapshot.cli.base.user_rules import OnlyForRootError, Request, check
+from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.node import caller_confinement, local_socket
 from cw_snapshot.coordinator.records import audit, requester
-from cw_snapshot.coordinator.records.job_names import prefixes
+from cw_snapshot.coordinator.records.jobs.ids import prefixes
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.coordinator.shares import connections, running_jobs
@@ -78,7 +78,7 @@ def _receive(connection: socket.socket) -> Request:
 
 def _admit(peer: local_socket.Peer, request: Request, settings: Settings) -> None:
     """Check a request, and make this process ready to run it."""
-    confines.refuse_strangers(peer)
+    caller_confinement.refuse_strangers(peer)
     values = check(command_line.main, request.words, prefixes(peer.uid), nodes=settings.user_nodes)
     connections.claim(user_limits.kind_of(request.words[0], values))
     for name in ("CW_SNAPSHOT_REPOSITORY", "CW_SNAPSHOT_STATE_DIR", "CW_SNAPSHOT_CLUSTER"):
@@ -91,13 +91,13 @@ def _admit(peer: local_socket.Peer, request: Request, settings: Settings) -> Non
         os.environ[_STRICT] = request.environment[_STRICT]
     command = request.words[0]
     if command in ("run", "restore"):
-        confines.refuse_sandbox(peer)
+        caller_confinement.refuse_sandbox(peer)
         if not values.get("nodes"):  # each of those counts for itself
             running_jobs.refuse_one_more(settings, of_uid(peer.uid))
     if command in ("run", "restore", "logs"):  # a log is as large as its job likes
-        confines.join_cgroups(peer)
+        caller_confinement.join_cgroups(peer)
     folder = os.open(f"/proc/{peer.pid}/cwd", os.O_PATH) if command == "run" else -1
-    acting.surroundings = confines.surroundings_of(peer, folder, request.environment)
+    caller_context.surroundings = caller_confinement.surroundings_of(peer, folder, request.environment)
 
 
 def _run(asked: tuple[local_socket.Peer, Request] | Exception, settings: Settings, results: int) -> int:
@@ -234,7 +234,7 @@ def main() -> int:
     # Warnings are about the machine and other people's jobs: they stay in the agent's log.
     logging.basicConfig(stream=os.fdopen(os.dup(2), "w"), format="%(message)s")
     pid, uid, _ = local_socket.credentials(connection)
-    requester.act_for({"uid": uid, "via": acting.SOCKET, "pid": pid, **requester.login_of(pid)})
+    requester.act_for({"uid": uid, "via": caller_context.SOCKET, "pid": pid, **requester.login_of(pid)})
     asked: tuple[local_socket.Peer, Request] | Exception
     try:
         asked = local_socket.peer_of(connection), _receive(connection)

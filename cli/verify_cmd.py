@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.command import Context, command, settings_options
-from cw_snapshot.cli.tables import size_text
+from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.errors import (
@@ -21,7 +21,7 @@ from cw_snapshot.storage.errors import (
 )
 
 if TYPE_CHECKING:
-    from cw_snapshot.storage.verify import VerifyResult
+    from cw_snapshot.storage.maintenance.verify import VerifyResult
 
 _DAMAGED_DATA = (ChunkDamagedError, PackDamagedError, ObjectMissingError, ObjectTooShortError)
 
@@ -101,9 +101,9 @@ def verify_command(context: Context, sample: str, seed: int | None, mark: bool, 
 
     Lists every problem. A restore always verifies what it reads.
     """
-    from cw_snapshot.coordinator.lead.drafts import Drafts
-    from cw_snapshot.storage.marks import distrust_packs, mark_bad, unmark
-    from cw_snapshot.storage.verify import verify_snapshot
+    from cw_snapshot.coordinator.cluster.cached_snapshots import Drafts
+    from cw_snapshot.storage.catalog.bad_marks import distrust_packs, mark_bad, unmark
+    from cw_snapshot.storage.maintenance.verify import verify_snapshot
 
     repository = context.repository()
     result = verify_snapshot(

@@ -6,11 +6,11 @@ from contextlib import suppress
 
 import click
 
-from cw_snapshot.cli.command import Context, command, note, settings_options
-from cw_snapshot.coordinator.records import abort
-from cw_snapshot.coordinator.records.jobs import BadIdentityError, JobNotFoundError, JobState, to_json
+from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.coordinator.records.jobs.local import BadIdentityError, JobNotFoundError, JobState, to_json
+from cw_snapshot.coordinator.records.jobs.termination import wait
 from cw_snapshot.coordinator.records.operation_records import OperationNotFoundError, find_operation
-from cw_snapshot.coordinator.records.stopping import wait
+from cw_snapshot.coordinator.records.operations import abort
 from cw_snapshot.errors import CwError, ExitCode
 
 
@@ -52,7 +52,7 @@ def wait_command(context: Context, what: str) -> int:
     with suppress(JobNotFoundError, BadIdentityError):
         known = store.on_nodes(what)
         if known is not None:
-            from cw_snapshot.coordinator.lead import cluster_wait
+            from cw_snapshot.coordinator.cluster import wait as cluster_wait
 
             ended = cluster_wait.wait(context.settings.state_dir, known, context.cluster(), note)
             context.emit("wait", ended.to_json(), lambda: note(f"{what} has ended on all its nodes"))

@@ -1,4 +1,4 @@
-"""Reading the files that an operator names, within the limits of docs/limits.md.
+"""Reading the files that an operator names, within the limits of docs/reference/limits.md.
 
 A wrong path may lead to a checkpoint or to /dev/zero. Each caller reports the errors as its own.
 """

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from cw_snapshot.snapshot.describe import CONTAINER_SCHEMA, SCHEMA
-from cw_snapshot.snapshot.files.changes_format import streams_of
-from cw_snapshot.snapshot.files.libraries import carried_builds
+from cw_snapshot.snapshot.files.container.changes_format import streams_of
+from cw_snapshot.snapshot.files.container.standby_libraries import carried_builds
 from cw_snapshot.snapshot.libraries.take import KEY as LIBRARY_COPIES
-from cw_snapshot.snapshot.metadata_schema import fault_in
+from cw_snapshot.snapshot.metadata.describe import CONTAINER_SCHEMA, SCHEMA
+from cw_snapshot.snapshot.metadata.schema import fault_in
+from cw_snapshot.storage.backends.layout import manifest_name
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import ManifestDamagedError, UnsupportedFormatError
-from cw_snapshot.storage.index import ChunkIndex
-from cw_snapshot.storage.layout import manifest_name
-from cw_snapshot.storage.manifest import ManifestRef
-from cw_snapshot.storage.reader import TreeReader
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.read.reader import TreeReader
 
 
 def open_tree(repository: Repository, ref: ManifestRef, *, index: ChunkIndex | None = None) -> TreeReader:

@@ -2,8 +2,8 @@
 
 import sys
 
-from cw_snapshot.coordinator.limits import forbid_core_dumps
 from cw_snapshot.coordinator.node.worker import main
+from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
 
 if __name__ == "__main__":
     forbid_core_dumps()

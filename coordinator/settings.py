@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.input_files import SETTINGS, first_mistakes
-from cw_snapshot.coordinator.ownership import check_file
+from cw_snapshot.coordinator.trusted_paths import check_file
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL
 from cw_snapshot.snapshot.libraries.budget import BUDGET
-from cw_snapshot.storage.compression import Compression
+from cw_snapshot.storage.format.compression import Compression
 from cw_snapshot.storage.given_path import given_path
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ _SIZE_STEPS = ("", "K", "M", "G", "T")
 class SettingsError(CwError):
     """A setting can't be used.
 
-    Fix: see docs/settings.md for the names and values.
+    Fix: see docs/reference/settings.md for the names and values.
     """
 
     code = "settings"
@@ -360,7 +360,7 @@ def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "is not UTF-8 text"
         raise SettingsError(evidence=[f"{path}: {why}"]) from error
-    from cw_snapshot.coordinator.yaml_text import YamlError, lines_of, read_yaml
+    from cw_snapshot.coordinator.strict_yaml import YamlError, lines_of, read_yaml
 
     try:
         root, values = read_yaml(text)

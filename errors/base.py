@@ -154,7 +154,7 @@ class LimitError(CwError):
 
     Fix: {fix}
 
-    docs/limits.md lists every limit under this `name`.
+    docs/reference/limits.md lists every limit under this `name`.
     """
 
     code = "limit"

@@ -12,11 +12,11 @@ from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.lab import host_names, namespaces
-from cw_snapshot.lab.plan import LabPlan, Node
+from cw_snapshot.lab.topology import LabPlan, Node
 
 PORT = 7431
 STATES = "node-states"
-"""The folder in which a lab plays the scheduler (docs/spares.md)."""
+"""The folder in which a lab plays the scheduler (docs/guides/failures.md)."""
 _AGENT = ("-I", "-m", "cw_snapshot.cli", "agent")
 _OF_THE_MACHINE = (
     "CW_SNAPSHOT_CRIU_BUNDLE",

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from cw_snapshot.lab import namespaces
-from cw_snapshot.lab.plan import LabPlan, Node
+from cw_snapshot.lab.topology import LabPlan, Node
 from cw_snapshot.snapshot.native import tool
 
 _HOSTS = Path("/etc/hosts")

@@ -21,8 +21,8 @@ from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.lab import agents, namespaces, network
-from cw_snapshot.lab.plan import MOST_NICS, MOST_NODES, LabPlan, Node, free_block
-from cw_snapshot.lab.plan import network as block_network
+from cw_snapshot.lab.topology import MOST_NICS, MOST_NODES, LabPlan, Node, free_block
+from cw_snapshot.lab.topology import network as block_network
 
 FOLDER = Path("/run/cw-snapshot/labs")
 SCHEMA = "cw-snapshot/lab/1"

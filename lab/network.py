@@ -11,7 +11,7 @@ from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.lab import namespaces
-from cw_snapshot.lab.plan import HOST_PORT, LabPlan, Node, Port, belongs, host_interface, parse_network
+from cw_snapshot.lab.topology import HOST_PORT, LabPlan, Node, Port, belongs, host_interface, parse_network
 
 _NODE_SETTINGS = (
     # One interface must not answer for the addresses of another one.

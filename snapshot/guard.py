@@ -23,7 +23,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.phases import Limits, PauseTimes
+from cw_snapshot.snapshot.timing import Limits, PauseTimes
 from cw_snapshot.snapshot.unix import backlog
 from cw_snapshot.snapshot.work_folder import (
     GUARD_FILE,

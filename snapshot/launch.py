@@ -20,7 +20,8 @@ from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.criu.options import NO_BREAKPOINTS
 from cw_snapshot.snapshot.criu.session import CriuSession, RestoringCriuDiedError
-from cw_snapshot.snapshot.kernel import procfs, tree, trusted_paths
+from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.kernel.access import trusted_paths
 from cw_snapshot.snapshot.kernel.architecture import ARM
 from cw_snapshot.snapshot.native import (
     adoption_library,
@@ -29,7 +30,7 @@ from cw_snapshot.snapshot.native import (
     orphans_library,
     program,
 )
-from cw_snapshot.snapshot.output import room
+from cw_snapshot.snapshot.output import disk_reserve
 from cw_snapshot.snapshot.tuning.inherited import Inherited
 
 OFFERED_STDIO = 100
@@ -291,7 +292,7 @@ def _outputs(command: str, status: Path, log: Path) -> list[str]:
     """cw-init follows no symbolic link to what it writes, so the administrator's are resolved here."""
     try:
         status, log = _resolved(status), _resolved(log)
-        return [f"--status={status}", f"--stdout={log}", *room.init_options(log, status)]
+        return [f"--status={status}", f"--stdout={log}", *disk_reserve.init_options(log, status)]
     except OSError as error:
         raise LaunchFailedError(command=command, why=str(error)) from error
 

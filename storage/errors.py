@@ -353,7 +353,7 @@ class SameRepositoryError(CwError):
 class UnsupportedUrlError(CwError):
     """The repository address {url} is not supported: {what}.
 
-    Fix: give a path to a directory, or `s3://BUCKET/PREFIX?endpoint=URL`, see docs/repository.md.
+    Fix: give a path to a directory, or `s3://BUCKET/PREFIX?endpoint=URL`, see docs/guides/repositories.md.
     """
 
     code = "unsupported-url"

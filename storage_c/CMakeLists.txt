@@ -4,7 +4,7 @@ if(NOT ZSTD_HEADER OR NOT ZSTD_LIBRARY)
   message(FATAL_ERROR "cw-snapshot needs libzstd and its header: apt-get install libzstd-dev, or dnf install libzstd-devel")
 endif()
 
-# Loaded by storage/native.py.
+# Loaded by storage/format/native.py.
 add_library(cwstorage SHARED planes.c decode.c)
 target_link_libraries(cwstorage PRIVATE ${ZSTD_LIBRARY})
 target_include_directories(cwstorage PRIVATE ${ZSTD_HEADER})

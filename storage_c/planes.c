@@ -1,4 +1,4 @@
-/* Splits numbers into byte planes and joins them again. storage/planes.py explains why. */
+/* Splits numbers into byte planes and joins them again. storage/format/byte_planes.py explains why. */
 #include "planes.h"
 
 #define LOOP static inline __attribute__((always_inline))

@@ -22,9 +22,9 @@ from typing import Any
 from cw_snapshot.cli import main
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.launch import host_pid
-from cw_snapshot.snapshot.memory.journal import Journal, Phase
-from cw_snapshot.snapshot.restore import NodeRestore
-from cw_snapshot.snapshot.take import NodeTake
+from cw_snapshot.snapshot.memory.shadows.journal import Journal, Phase
+from cw_snapshot.snapshot.restore.tree_restore import NodeRestore
+from cw_snapshot.snapshot.take.tree_take import NodeTake
 
 Node = NodeTake | NodeRestore
 

@@ -16,14 +16,14 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.records.cluster_records import JobRecords
-from cw_snapshot.coordinator.records.jobs import JobRecord, JobState
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState
 from cw_snapshot.snapshot import work_folder
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.memory import shadows
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.urls import open_backend
-from cw_snapshot.storage.verify import verify_snapshot
+from cw_snapshot.snapshot.memory.shadows import keeper
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.maintenance.verify import verify_snapshot
 from tests.criu_variants import USUAL, Variant, criu_of
 
 COUNTER = """import itertools, time
@@ -237,7 +237,7 @@ class Engine:
         operations = {p.name for p in (self.state / "operations").glob("*")}
         found = {str(path) for path in map(work_folder.work_folder_of, operations) if path.exists()}
         inits = {view.record.init for view in self.store.all()}
-        for pid in shadows.find_shadows():
+        for pid in keeper.find_shadows():
             with suppress(procfs.ProcessGoneError):
                 if procfs.read_stat(pid).ppid in inits:
                     found.add(f"shadow {pid}")
@@ -256,7 +256,7 @@ class Engine:
 def shadows_of(engine: Engine, name: str) -> list[int]:
     """The shadows of a job's processes: they become children of its cw-init."""
     found = []
-    for pid in shadows.find_shadows():
+    for pid in keeper.find_shadows():
         with suppress(procfs.ProcessGoneError):
             if procfs.read_stat(pid).ppid == engine.store.find(name).record.init:
                 found.append(pid)

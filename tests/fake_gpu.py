@@ -1,6 +1,6 @@
 """Jobs on GPUs that are not there: a stand-in for the driver, and processes that it works in.
 
-What it can't show is that a real driver behaves so (docs/gpu.md).
+What it can't show is that a real driver behaves so (docs/guides/gpu.md).
 """
 
 from __future__ import annotations

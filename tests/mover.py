@@ -19,10 +19,10 @@ from cw_snapshot.coordinator.protocol.deadlines import JobSize, restore_limits, 
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.launch import end_tree, host_pid, launch_job
-from cw_snapshot.snapshot.move.arrival import Arrival
-from cw_snapshot.snapshot.move.carrier import PARCEL_BYTES, Pack
-from cw_snapshot.snapshot.move.departure import Departure
-from cw_snapshot.snapshot.move.parked import Parked
+from cw_snapshot.snapshot.migration.paused_tree import Parked
+from cw_snapshot.snapshot.migration.sender import PARCEL_BYTES, Pack
+from cw_snapshot.snapshot.migration.source import Departure
+from cw_snapshot.snapshot.migration.target import Arrival
 from tests.engine import eventually
 
 SIZE = JobSize(1000, 20 << 30)

@@ -9,7 +9,7 @@ import sys
 from typing import Any
 
 from cw_snapshot.cli import main
-from cw_snapshot.snapshot.take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import NodeTake
 
 
 def watch() -> None:

@@ -17,7 +17,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from cw_snapshot.lab import namespaces
-from cw_snapshot.lab.plan import LabPlan
+from cw_snapshot.lab.topology import LabPlan
 from tests.engine import eventually
 
 PROGRAMS = ("munged", "slurmctld", "slurmd", "sbatch")

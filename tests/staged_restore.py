@@ -22,13 +22,14 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.criu.session import CriuSession
-from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
-from cw_snapshot.snapshot.memory import adoption, families
-from cw_snapshot.snapshot.phases import RestoreLimits
-from cw_snapshot.snapshot.restore import NodeRestore
-from cw_snapshot.snapshot.take import NodeTake
+from cw_snapshot.snapshot.memory import families
+from cw_snapshot.snapshot.memory.staging import remap_plan
+from cw_snapshot.snapshot.restore.tree_restore import NodeRestore
+from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.timing import RestoreLimits
 
 LONG = timedelta(minutes=2)
 NAME = f"test-{os.getpid()}"
@@ -107,13 +108,13 @@ def rebuild(node: NodeRestore, root: int, first: Copy) -> dict[str, Any]:
 
 
 def main(root: str, log: str, fault: str = "") -> dict[str, Any]:
-    marked = adoption._marked
+    marked = remap_plan._marked
     if fault == "limit":
         resource.setrlimit(resource.RLIMIT_AS, (1 << 40, resource.RLIM_INFINITY))
     elif fault == "unmarked":  # like a criu that maps memory behind our back
-        adoption._mark = lambda *_: None
+        remap_plan._mark = lambda *_: None
     elif fault == "misnamed":
-        adoption._marked = lambda vma, size, madv, step: marked(vma, size, madv, step - 1)
+        remap_plan._marked = lambda vma, size, madv, step: marked(vma, size, madv, step - 1)
     first = copy_of(int(root))
     status = Path(log).parent / "staged" / "status.json"
     status.parent.mkdir(exist_ok=True)

@@ -11,14 +11,14 @@ from datetime import timedelta
 import pytest
 
 from cw_snapshot.coordinator.lead.reports import TakeReport
-from cw_snapshot.coordinator.lead.requests import TakeRequest
-from cw_snapshot.coordinator.lead.site import Quiet
-from cw_snapshot.coordinator.lead.take import take
-from cw_snapshot.coordinator.lead.this_machine import ThisMachine
+from cw_snapshot.coordinator.operations.executor import Quiet
+from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.requests import TakeRequest
+from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.snapshot.memory.journal import Fault
-from cw_snapshot.snapshot.take import NodeTake
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.snapshot.memory.shadows.journal import Fault
+from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import Engine
 
 

@@ -1,4 +1,4 @@
-"""docs/limits.md gives the values that the code has, under the names that errors use."""
+"""docs/reference/limits.md gives the values that the code has, under the names that errors use."""
 
 from __future__ import annotations
 
@@ -6,19 +6,21 @@ import re
 from dataclasses import fields
 from pathlib import Path
 
-from cw_snapshot.cli import policy_page, user_limits, user_service
-from cw_snapshot.coordinator import allocation, input_files, yaml_text
+from cw_snapshot.cli import policy_page, user_service
+from cw_snapshot.cli.base import user_limits
+from cw_snapshot.coordinator import input_files, slurm_allocation, strict_yaml
 from cw_snapshot.coordinator.protocol import acceptor
 from cw_snapshot.coordinator.protocol.wire.service import KEEPALIVE
-from cw_snapshot.coordinator.records import jobs, operation_expiry
 from cw_snapshot.coordinator.records.index.entries import RECENT
+from cw_snapshot.coordinator.records.jobs import local
+from cw_snapshot.coordinator.records.operations import expiry
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares import calls, connections
 from cw_snapshot.coordinator.standby import request, service
-from cw_snapshot.snapshot.files import changes_take
-from cw_snapshot.snapshot.network import plugin_control
-from cw_snapshot.snapshot.output.room import RESERVE
-from cw_snapshot.storage.commit import LONGEST_IDENTITY
+from cw_snapshot.snapshot.files.container import changes_take
+from cw_snapshot.snapshot.network.nccl import plugin_control
+from cw_snapshot.snapshot.output.disk_reserve import RESERVE
+from cw_snapshot.storage.format.commit import LONGEST_IDENTITY
 
 PROJECT = Path(__file__).parents[1]
 UNITS = {"": 1, "s": 1, "min": 60, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
@@ -38,10 +40,10 @@ def test_the_page_has_the_values_of_the_code() -> None:
         **{one.name: [one.each, one.total] for one in slots},
         service.CONTAINER.name: [service.CONTAINER.each],
         "nesting": [input_files.DEEPEST],
-        "values in a YAML file": [yaml_text.MOST_VALUES],
+        "values in a YAML file": [strict_yaml.MOST_VALUES],
         "characters of a job id, snapshot name or label": [LONGEST_IDENTITY],
-        "labels of a job": [jobs.MOST_LABELS],
-        "characters of a Slurm variable": [allocation.LONGEST_VALUE],
+        "labels of a job": [local.MOST_LABELS],
+        "characters of a Slurm variable": [slurm_allocation.LONGEST_VALUE],
         "groups of a job": [in_c("criu_cow_c/init/init_options.h", "MAX_GROUPS")],
         "ranks that `run` starts on a node": [in_c("criu_cow_c/tools/ranks.c", "MAX_RANKS")],
         "containers of a job": [request._MOST_TREES],
@@ -57,7 +59,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "disk reserved for records": [RESERVE],
         "ended jobs on the status page": [RECENT, 2 * RECENT],
         "operation records": [defaults.keep_operations],
-        "jobs that keep their newest records": [operation_expiry.MOST_JOBS],
+        "jobs that keep their newest records": [expiry.MOST_JOBS],
         "clients without a key on one port": [acceptor.MOST_CLIENTS],
         "time for a handshake": [acceptor.HANDSHAKE.total_seconds()],
         "time for a request to the page or the metrics": [policy_page.CLIENT_TIME.total_seconds()],
@@ -69,7 +71,9 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "copies of libraries": [defaults.library_copies],
         "files that a container has changed": [changes_take.MOST_ENTRIES, changes_take.MOST_BYTES],
     }
-    rows = re.findall(r"(?m)^\| (.+?) \| (.+?) \| (?:`(\w+)` )?\|", (PROJECT / "docs/limits.md").read_text())
+    rows = re.findall(
+        r"(?m)^\| (.+?) \| (.+?) \| (?:`(\w+)` )?\|", (PROJECT / "docs/reference/limits.md").read_text()
+    )
     stated = {
         name: [int(number.replace(",", "")) * UNITS[unit] for number, unit in found]
         for name, value, _ in rows

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from cw_snapshot.snapshot.describe import SCHEMA
 from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.metadata.describe import SCHEMA
 
 
 def tree_facts(**others: Any) -> dict[str, Any]:

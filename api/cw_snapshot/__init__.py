@@ -1,4 +1,4 @@
-"""Transparent snapshots of running training jobs (docs/python.md).
+"""Transparent snapshots of running training jobs (docs/reference/python.md).
 
     report = cw_snapshot.take("llama", stop=True)
     cw_snapshot.restore(report.snapshot)

@@ -9,7 +9,9 @@ from typing import Any, Literal, TypedDict
 
 
 class Options(TypedDict, total=False):
-    """Settings for one call (docs/settings.md). They override the configuration file and the environment."""
+    """Settings for one call (docs/reference/settings.md). They override the configuration file and the
+    environment.
+    """
 
     config: str | PathLike[str]
     state_dir: str | PathLike[str]

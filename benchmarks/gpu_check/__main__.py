@@ -1,5 +1,5 @@
 """Find out what works of GPU snapshots on this machine, and how fast. Needs root and idle GPUs, but no
-network. Writes one archive with verdicts and logs (docs/gpu-evidence.md)."""
+network. Writes one archive with verdicts and logs (docs/guides/gpu.md)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from steps import GROUPS, Check
 from trainings import Trainings
 from verdicts import Verdicts
 
-from cw_snapshot.cli.tables import print_table
+from cw_snapshot.cli.base.tables import print_table
 
 
 def existing(text: str) -> str:

@@ -12,15 +12,15 @@ from typing import Any
 from verdicts import Facts, StepFailedError
 
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.cut import Cut, Step
+from cw_snapshot.coordinator.protocol.quiesce import Cut, Step
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.network.nccl_control import POLL_SECONDS, NcclRanks, described
-from cw_snapshot.snapshot.phases import gpu_copy
-from cw_snapshot.snapshot.preflight import nccl_findings
-from cw_snapshot.snapshot.preflight import rules as preflight
+from cw_snapshot.snapshot.network.nccl.control import POLL_SECONDS, NcclRanks, described
+from cw_snapshot.snapshot.preflight.gpu import nccl_findings
+from cw_snapshot.snapshot.preflight.job import job_checks as preflight
+from cw_snapshot.snapshot.timing import gpu_copy
 
 _UP = timedelta(seconds=60)
 _FREEZE = "freeze 600000"

@@ -1,4 +1,4 @@
-"""The steps of the check, in their order (docs/gpu-evidence.md)."""
+"""The steps of the check, in their order (docs/guides/gpu.md)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel import cgroups, procfs
-from cw_snapshot.snapshot.kernel.process_facts import gather
+from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.native import program
 
 GROUPS = ("nccl", "gpu", "workers", "torch", "gpus", "nodes")

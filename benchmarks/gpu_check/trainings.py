@@ -18,8 +18,8 @@ from pathlib import Path
 
 from verdicts import Facts, StepFailedError
 
-from cw_snapshot.coordinator.records.cluster_records import JobRecords
-from cw_snapshot.coordinator.records.jobs import JobState
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.work_folder import work_folder_of

@@ -16,9 +16,9 @@ from datetime import timedelta
 
 import numpy as np
 
-from cw_snapshot.coordinator.cache.shelves import Cache
+from cw_snapshot.coordinator.cache.node_cache import Cache
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
-from cw_snapshot.coordinator.protocol.sealed import SealedConnection
+from cw_snapshot.coordinator.protocol.encrypted_connection import SealedConnection
 from cw_snapshot.errors import CwError
 
 _HELLO = struct.Struct("10s64s")

@@ -8,10 +8,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from cw_snapshot.storage import layout
-from cw_snapshot.storage.backend import Backend
-from cw_snapshot.storage.commit import Commit, SnapshotRef, decode_commit
-from cw_snapshot.storage.sealing import Sealer
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef, decode_commit
 
 SCHEMA = "cw-snapshot/cache-pin/1"
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cw_snapshot.coordinator.cache.reading import NearestFirst, Whereabouts
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.coordinator.cache.read_backend import NearestFirst, Whereabouts
+from cw_snapshot.storage.catalog.repository import Repository
 
 
 class CachedRepository(Repository):

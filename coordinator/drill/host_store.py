@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import ParamSpec, TypeVar
 
-from cw_snapshot.storage.backend import Backend, StoredObject
+from cw_snapshot.storage.backends.backend import Backend, StoredObject
 from cw_snapshot.storage.pages import Bytes
 
 P = ParamSpec("P")

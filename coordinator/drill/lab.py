@@ -9,23 +9,23 @@ import sys
 from datetime import timedelta
 from pathlib import Path
 
+from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.drill.isolation import empty_folders
-from cw_snapshot.coordinator.lead.agent_site import AgentSite
-from cw_snapshot.coordinator.lead.cluster import Cluster
-from cw_snapshot.coordinator.lead.requests import RestoreRequest
-from cw_snapshot.coordinator.lead.restore import restore
-from cw_snapshot.coordinator.lead.site import Progress, Quiet, Site
-from cw_snapshot.coordinator.node.storing import share_memory, tree_writer
-from cw_snapshot.coordinator.records.cluster_records import JobRecords
-from cw_snapshot.coordinator.records.jobs import JobStore, tree_store
+from cw_snapshot.coordinator.node.operations.upload import share_memory, tree_writer
+from cw_snapshot.coordinator.operations.cluster_executor import AgentSite
+from cw_snapshot.coordinator.operations.executor import Progress, Quiet, Site
+from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.files.rules import FilePolicy
-from cw_snapshot.storage.commit import Commit
-from cw_snapshot.storage.copying import SnapshotCopier
-from cw_snapshot.storage.keys import KeyFile
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.urls import open_backend
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.encryption.keys import KeyFile
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.write.copier import SnapshotCopier
 
 _LAB = "drill"
 _KEY_BYTES = 32

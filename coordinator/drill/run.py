@@ -29,14 +29,14 @@ from typing import Any
 from cw_snapshot.coordinator.drill.host_store import OutsideBackend, leave_network
 from cw_snapshot.coordinator.drill.isolation import Cover, NotIsolatedError, isolate_files, own_addresses
 from cw_snapshot.coordinator.drill.lab import local_copy, restore_anyhow, restore_on_lab
-from cw_snapshot.coordinator.drill.watch import DrillReport, watch
-from cw_snapshot.coordinator.lead.containers import check_targets
-from cw_snapshot.coordinator.lead.site import Progress
-from cw_snapshot.coordinator.lead.this_machine import ThisMachine, is_of_cluster
+from cw_snapshot.coordinator.drill.progress_check import DrillReport, watch
 from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.operations.containers import check_targets
+from cw_snapshot.coordinator.operations.executor import Progress
+from cw_snapshot.coordinator.operations.local_executor import ThisMachine, is_of_cluster
 from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.cluster_records import JobRecords
-from cw_snapshot.coordinator.records.jobs import JobStore
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import make_private
 from cw_snapshot.errors import CwError, ExitCode
@@ -45,8 +45,8 @@ from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import TreeGoneError
 from cw_snapshot.snapshot.kernel.tree import find as find_tree
 from cw_snapshot.snapshot.native import tool
-from cw_snapshot.storage.commit import Commit, SnapshotRef
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 _MIB = 1 << 20
 _CLONE_NEWNS = 0x20000

@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.goodput.examples import EXAMPLES, PUBLISHED, Input,
 from cw_snapshot.coordinator.goodput.models import MOST_FAILURES, Fleet
 from cw_snapshot.coordinator.input_files import GOODPUT
 from cw_snapshot.coordinator.settings import parse_duration
-from cw_snapshot.coordinator.yaml_text import YamlError, lines_of, read_yaml
+from cw_snapshot.coordinator.strict_yaml import YamlError, lines_of, read_yaml
 from cw_snapshot.errors import CwError, ExitCode
 
 _LONGEST = timedelta(days=365_000)

@@ -1,6 +1,6 @@
 """A seeded simulation and a linear model of the time that a job loses. Pure; all times are in seconds.
 
-docs/goodput.md states what both assume.
+docs/guides/goodput.md states what both assume.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from random import Random
 from statistics import fmean, stdev
 from typing import Literal
 
-from cw_snapshot.coordinator.policy.interval import choose, cost
+from cw_snapshot.coordinator.policy.schedule.interval import choose, cost
 
 MOST_FAILURES = 5000
 """The largest `work / mtbf`. With the next three, it bounds the failures drawn for a strategy: a million."""

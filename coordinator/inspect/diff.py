@@ -8,8 +8,15 @@ from typing import Any, Generic, TypeVar
 
 from cw_snapshot.coordinator.inspect.view import FileView, ProcessView, TreeView
 from cw_snapshot.coordinator.redaction import Redactor
-from cw_snapshot.snapshot.memory.imaged import ImagedMapping
-from cw_snapshot.storage.page_diff import ChunkDiff, PageDiff, Spans, compare_chunks, compare_pages, merged
+from cw_snapshot.snapshot.memory.image_layout import ImagedMapping
+from cw_snapshot.storage.read.page_diff import (
+    ChunkDiff,
+    PageDiff,
+    Spans,
+    compare_chunks,
+    compare_pages,
+    merged,
+)
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Hashable)

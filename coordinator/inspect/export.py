@@ -10,16 +10,16 @@ from pathlib import Path
 
 import numpy as np
 
-from cw_snapshot.coordinator.lead.containers import check_targets
-from cw_snapshot.coordinator.lead.placement import member_names
 from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.operations.containers import check_targets
+from cw_snapshot.coordinator.operations.placement import member_names
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.export.folder import PlainRestore
-from cw_snapshot.storage.commit import Commit
-from cw_snapshot.storage.manifest import ZERO, Extents
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.format.manifest import ZERO, Extents
 from cw_snapshot.storage.pages import PAGE_SIZE, Run
-from cw_snapshot.storage.reader import TreeReader
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.read.reader import TreeReader
 
 _PAGES = "pages/"
 """Streams of processes' memory, by pid."""

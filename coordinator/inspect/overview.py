@@ -11,15 +11,15 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from pathlib import Path
 
-from cw_snapshot.coordinator.inspect import remote_facts
+from cw_snapshot.coordinator.inspect import remote_status
 from cw_snapshot.coordinator.inspect.risk import Event, JobFacts, Level, Verdict, by_urgency, judge
-from cw_snapshot.coordinator.opening import repository_name
-from cw_snapshot.coordinator.policy.memory import REPOSITORY, read_story
+from cw_snapshot.coordinator.open_repository import repository_name
+from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, read_story
 from cw_snapshot.coordinator.policy.runner import runner_works
 from cw_snapshot.coordinator.records import operation_records as records
-from cw_snapshot.coordinator.records import start_findings
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
-from cw_snapshot.coordinator.records.jobs import BadIdentityError, JobRecord
+from cw_snapshot.coordinator.records.jobs import start_findings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.jobs.local import BadIdentityError, JobRecord
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.redaction import Redactor
 from cw_snapshot.coordinator.settings import Settings
@@ -100,7 +100,7 @@ class _Reading:
         try:
             yield
         except Exception as error:
-            self._unread.append(f"{what}: {remote_facts.describe(error)}")
+            self._unread.append(f"{what}: {remote_status.describe(error)}")
 
     def _names(self) -> set[str]:
         """The jobs that run, ended last, or have a kept operation."""
@@ -116,7 +116,7 @@ class _Reading:
         except StateDamagedError:
             return True
         except (CwError, OSError) as error:
-            self._unread.append(f"job {name}: {remote_facts.describe(error)}")
+            self._unread.append(f"job {name}: {remote_status.describe(error)}")
             return False
 
     def _job(self, name: str) -> JobFacts:
@@ -179,8 +179,8 @@ class _Reading:
     def _ask_nodes(self) -> None:
         if not self._on_nodes:
             return
-        found, why = remote_facts.within(
-            self._limit, lambda: remote_facts.states(self._settings, self._on_nodes)
+        found, why = remote_status.within(
+            self._limit, lambda: remote_status.states(self._settings, self._on_nodes)
         )
         for name, state, errors in found:
             self._jobs[name].state = state
@@ -190,8 +190,8 @@ class _Reading:
 
     def _ask_repository(self) -> None:
         running = {job.id: job.restored_from for job in self._jobs.values() if job.may_run}
-        found, why = remote_facts.within(
-            self._limit, lambda: remote_facts.snapshots(self._settings, running, self._owners)
+        found, why = remote_status.within(
+            self._limit, lambda: remote_status.snapshots(self._settings, running, self._owners)
         )
         if why:
             self._unread.insert(0, f"repository: {why}")

@@ -18,10 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.inspect.tree_document import tree_documents
-from cw_snapshot.coordinator.node.leftovers import find_leftovers
-from cw_snapshot.coordinator.opening import open_repository
-from cw_snapshot.coordinator.ownership import refuse_foreign_links
-from cw_snapshot.coordinator.records.jobs import JobStore, to_json
+from cw_snapshot.coordinator.node.operations.cleanup import find_leftovers
+from cw_snapshot.coordinator.open_repository import open_repository
+from cw_snapshot.coordinator.records.jobs.local import JobStore, to_json
 from cw_snapshot.coordinator.records.operation_records import (
     PROGRESS,
     RECORD,
@@ -30,15 +29,16 @@ from cw_snapshot.coordinator.records.operation_records import (
     read_record,
     standing,
 )
-from cw_snapshot.coordinator.records.operations import open_log
+from cw_snapshot.coordinator.records.operations.recording import open_log
 from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.trusted_paths import refuse_foreign_links
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import describe
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
-from cw_snapshot.snapshot.preflight import machine_facts
-from cw_snapshot.snapshot.preflight.machine_checks import all_checks
+from cw_snapshot.snapshot.metadata import describe
+from cw_snapshot.snapshot.preflight.machine import machine_facts
+from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
 from cw_snapshot.snapshot.work_folder import work_folder_of
 
 LOG_MOST = 8 << 20

@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-from cw_snapshot.coordinator.policy.cron import Cron
-from cw_snapshot.coordinator.policy.memory import Story
+from cw_snapshot.coordinator.policy.jobs.state import Story
+from cw_snapshot.coordinator.policy.schedule.cron import Cron
 from cw_snapshot.snapshot.findings import Finding, refusals
 
 _SLACK = 60.0

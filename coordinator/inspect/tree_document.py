@@ -6,13 +6,13 @@ from typing import Any
 
 import numpy as np
 
-from cw_snapshot.coordinator.lead.placement import member_names
 from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.operations.placement import member_names
 from cw_snapshot.coordinator.redaction import Redactor
-from cw_snapshot.storage.commit import Commit
-from cw_snapshot.storage.manifest import ZERO, ManifestRef, Stream
-from cw_snapshot.storage.reader import TreeReader
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.format.manifest import ZERO, ManifestRef, Stream
+from cw_snapshot.storage.read.reader import TreeReader
 
 _PAGE = 4096
 

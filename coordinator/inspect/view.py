@@ -7,16 +7,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from cw_snapshot.coordinator.lead.placement import member_names
 from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.operations.placement import member_names
 from cw_snapshot.snapshot.memory import family_images
-from cw_snapshot.snapshot.memory import imaged as imaged_memory
-from cw_snapshot.snapshot.memory.imaged import ImagedMapping
-from cw_snapshot.storage import page_diff
-from cw_snapshot.storage.commit import Commit
-from cw_snapshot.storage.page_diff import Spans
-from cw_snapshot.storage.reader import TreeReader
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.snapshot.memory import image_layout as imaged_memory
+from cw_snapshot.snapshot.memory.image_layout import ImagedMapping
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.read import page_diff
+from cw_snapshot.storage.read.page_diff import Spans
+from cw_snapshot.storage.read.reader import TreeReader
 
 
 @dataclass(frozen=True, slots=True)

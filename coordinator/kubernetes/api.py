@@ -33,7 +33,7 @@ _LARGEST = 64 << 20
 class NotInPodError(CwError):
     """The Kubernetes API server is unknown: KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set.
 
-    Fix: run this command in the agent's pod; see docs/kubernetes.md.
+    Fix: run this command in the agent's pod; see docs/guides/kubernetes.md.
     """
 
     code = "not-in-pod"

@@ -10,8 +10,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, NoReturn
 
+from cw_snapshot.coordinator.cluster.agents import SCHEMA
 from cw_snapshot.coordinator.kubernetes.api import Api, KubernetesApiError
-from cw_snapshot.coordinator.lead.cluster import SCHEMA
 
 _WATCH = timedelta(minutes=1)
 _REST = timedelta(seconds=2)

@@ -1,6 +1,6 @@
 """The results of takes and restores.
 
-Each JSON document has common fields, and those of one machine or of a cluster (docs/json.md).
+Each JSON document has common fields, and those of one machine or of a cluster (docs/reference/json.md).
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from cw_snapshot.coordinator.node.preflight import refusals_that_stand
+from cw_snapshot.coordinator.node.operations.refusals import refusals_that_stand
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.links import Facts
+from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.node.take_report import TreeReport
+    from cw_snapshot.coordinator.node.operations.take_report import TreeReport
 
 
 def _of_all(facts: Mapping[str, Facts], key: str) -> list[Any]:

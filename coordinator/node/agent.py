@@ -20,48 +20,50 @@ from typing import Any
 
 import grpc
 
-from cw_snapshot.coordinator import acting
-from cw_snapshot.coordinator.limits import callers_limits
-from cw_snapshot.coordinator.node import links, topics
-from cw_snapshot.coordinator.node.census import running_jobs
+from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.node import topics
+from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
+from cw_snapshot.coordinator.node.jobs.logs import read_log
+from cw_snapshot.coordinator.node.jobs.start import Place, StartRequest, start_tree
 from cw_snapshot.coordinator.node.lease_witness import witness_of
-from cw_snapshot.coordinator.node.logs import read_log
-from cw_snapshot.coordinator.node.move_watch import MoveWatch
-from cw_snapshot.coordinator.node.spawning import Workers
-from cw_snapshot.coordinator.node.start import Place, StartRequest, start_tree
+from cw_snapshot.coordinator.node.migration.watchdog import MoveWatch
+from cw_snapshot.coordinator.node.monitoring import nic_usage
+from cw_snapshot.coordinator.node.spawner import Workers
 from cw_snapshot.coordinator.node.wire_checks import check_begin, check_folder
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.epochs import Epochs
+from cw_snapshot.coordinator.protocol.migration_outcome import Verdict
 from cw_snapshot.coordinator.protocol.tls import COORDINATOR
-from cw_snapshot.coordinator.protocol.verdicts import Verdict
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.frames import Frames
 from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.jobs import (
+from cw_snapshot.coordinator.records.jobs.local import (
     JobNotFoundError,
     JobState,
     JobStore,
     JobView,
     tree_stores,
 )
-from cw_snapshot.coordinator.records.own_jobs import trees_for
+from cw_snapshot.coordinator.records.jobs.standbys import Standbys, pid_of
+from cw_snapshot.coordinator.records.jobs.termination import stop
+from cw_snapshot.coordinator.records.jobs.user_view import trees_for
 from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.coordinator.records.standbys import Standbys, pid_of
-from cw_snapshot.coordinator.records.stopping import stop
+from cw_snapshot.coordinator.resource_limits import callers_limits
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares.calls import CallLimiter
 from cw_snapshot.coordinator.shares.running_jobs import refuse_one_more
 from cw_snapshot.coordinator.state import NotPermittedError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.network import old_addresses, spaces
+from cw_snapshot.snapshot.network import netns
+from cw_snapshot.snapshot.network.translation import old_addresses
 from cw_snapshot.snapshot.tuning.inherited import Inherited
 
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
 _OWN = re.compile("_(AUDIT_|STRICT_START|TRUSTED_OWNERS)")
 """The settings that a worker gets from its agent, wherever that has read them."""
-_S3 = ("cw_snapshot.storage.s3_open",)
+_S3 = ("cw_snapshot.storage.backends.s3_open",)
 CALLER: ContextVar[dict[str, Any]] = ContextVar("caller")
 """Who has made the call that this thread answers."""
 _USERS_GRACE, _USERS_TAIL = timedelta(minutes=1), 64 << 20
@@ -131,9 +133,9 @@ class Agent:
         self._port = int(address.rpartition(":")[2])
         self._spare_agents()
         if self._settings.cache_size:
-            from cw_snapshot.coordinator.node import caching
+            from cw_snapshot.coordinator.node import cache_service
 
-            caching.start(self._node, self._settings, address)
+            cache_service.start(self._node, self._settings, address)
 
     def _spare_agents(self) -> None:
         """A command on this node must reach the agents of nodes that a job has left, or they could never be
@@ -169,7 +171,7 @@ class Agent:
             cache=bool(self._settings.cache_size),
             interfaces=[
                 wire.Interface(name=name, addresses=addresses)
-                for name, addresses in spaces.addresses().items()
+                for name, addresses in netns.addresses().items()
             ],
             newest_epoch=self._epochs.newest_of_trees(request.job),
             running_trees=[tree for tree in runs if tree is not None],
@@ -212,7 +214,7 @@ class Agent:
 
     def links(self, request: wire.JobQuery) -> wire.LinkFacts:
         record = self._store(request.tree).running(request.job)
-        return wire.LinkFacts(processes=json.dumps(links.of_processes(record.root_pid)))
+        return wire.LinkFacts(processes=json.dumps(nic_usage.of_processes(record.root_pid)))
 
     def end(self, request: wire.EndRequest) -> wire.JobFacts:
         grace = min(timedelta(seconds=request.grace_seconds), _USERS_GRACE if _user() else timedelta.max)
@@ -309,7 +311,7 @@ class Agent:
                 )
             check_begin(begin)
             slot.enter_context(self.calls.answering("operate", caller))
-            if begin.HasField("restore") and (uid := acting.ordinary_user(caller)) is not None:
+            if begin.HasField("restore") and (uid := caller_context.ordinary_user(caller)) is not None:
                 refuse_one_more(self._settings, of_uid(uid), begin.job)
             self.forget_old_addresses()
             tree = f"{begin.job}/{begin.tree}"
@@ -355,7 +357,7 @@ class Agent:
 
 
 def _user() -> int | None:
-    return acting.ordinary_user(CALLER.get({}))
+    return caller_context.ordinary_user(CALLER.get({}))
 
 
 def _how(status: int) -> str:

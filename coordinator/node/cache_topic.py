@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cw_snapshot.coordinator.protocol.links import Facts
+from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import SystemFailedError
 
@@ -11,7 +11,7 @@ def answer(node: str, settings: Settings, question: Facts) -> Facts:
     """`step` names a function of :mod:`caching`. The answer is empty if the cache is off."""
     if not settings.cache_size:
         return {}
-    from cw_snapshot.coordinator.node.caching import STEPS
+    from cw_snapshot.coordinator.node.cache_service import STEPS
 
     try:
         return STEPS[question["step"]](node, settings, question)

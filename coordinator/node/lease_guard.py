@@ -24,9 +24,9 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from cw_snapshot.coordinator.protocol import renewals
+from cw_snapshot.coordinator.protocol import lease_renewals
+from cw_snapshot.coordinator.protocol.lease_renewals import Renewal, now
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
-from cw_snapshot.coordinator.protocol.renewals import Renewal, now
 
 _PTRACE_CONT, _PTRACE_SEIZE, _PTRACE_O_EXITKILL = 7, 0x4206, 1 << 20
 _PR_SET_NAME, _TIMER_ABSTIME, _SIGEV_SIGNAL = 15, 1, 0
@@ -85,11 +85,13 @@ class _Renewer:
             for witness, (link, address) in links.items():
                 request = self._request._replace(witness=witness, sent=now())
                 with suppress(OSError):
-                    link.sendto(request.signed(renewals.ASK, lease.key), address)
+                    link.sendto(request.signed(lease_renewals.ASK, lease.key), address)
         _readable([wake, *(link.fileno() for link, _ in links.values())], self._due - now())
         for link, _ in links.values():
             with suppress(OSError):
-                grant = renewals.checked(link.recv(renewals.MOST_BYTES), renewals.GRANT, lambda _: lease.key)
+                grant = lease_renewals.checked(
+                    link.recv(lease_renewals.MOST_BYTES), lease_renewals.GRANT, lambda _: lease.key
+                )
                 if grant and grant.guard == self._request.guard:
                     self.granted[grant.witness] = max(grant.sent, self.granted.get(grant.witness, 0))
         return lease.deadline(self.granted)

@@ -11,10 +11,10 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from pathlib import Path
 
-from cw_snapshot.coordinator.protocol import renewals
+from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.protocol.lease_rules import LONGEST_TERM, Book, Holder, Lease
-from cw_snapshot.coordinator.protocol.links import Facts
-from cw_snapshot.coordinator.records.jobs import check_identity
+from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.records.jobs.local import check_identity
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import StateDamagedError, make_private, read_json, write_json
 
@@ -33,7 +33,7 @@ class _Job:
 
     @property
     def silence(self) -> dict[str, float]:
-        now = renewals.now()
+        now = lease_renewals.now()
         return {guard: now - self.granted.get(guard, self.since) for guard in self.book.holders}
 
 
@@ -45,7 +45,7 @@ class Witness:
         self._folder = state_dir / "leases"
         self._lock = threading.Lock()
         self._jobs: dict[str, _Job] = {}
-        self._swept = renewals.now()
+        self._swept = lease_renewals.now()
         for path in self._folder.glob("*.json"):
             try:
                 self._find(path.stem)
@@ -55,7 +55,7 @@ class Witness:
     def renew(self, datagram: bytes) -> bytes | None:
         """The grant for a guard's request, if it gets one."""
         with self._lock:
-            asked = renewals.checked(datagram, renewals.ASK, self._key)
+            asked = lease_renewals.checked(datagram, lease_renewals.ASK, self._key)
             if asked is None or asked.witness != self._node:
                 return None
             job = self._jobs[asked.job]
@@ -63,9 +63,9 @@ class Witness:
             if book is None or asked.sent <= job.sent.get(asked.guard, 0):  # a replay is no sign of life
                 return None
             self._keep(asked.job, job, book)
-            job.granted[asked.guard], job.sent[asked.guard] = renewals.now(), asked.sent
+            job.granted[asked.guard], job.sent[asked.guard] = lease_renewals.now(), asked.sent
             self._sweep()
-            return asked.signed(renewals.GRANT, book.leases[-1].key)
+            return asked.signed(lease_renewals.GRANT, book.leases[-1].key)
 
     def answer(self, question: Facts) -> Facts:
         """The book of `job`, after one of: `admit` (a lease, with `gone`), `fence` or `withdraw` (a serial),
@@ -78,7 +78,7 @@ class Witness:
             if "admit" in question:
                 lease = Lease(**question["admit"])
                 book = book.admit(lease, set(question["gone"]), job.silence) or book
-                job.admitted.setdefault(lease.serial, renewals.now())
+                job.admitted.setdefault(lease.serial, lease_renewals.now())
             elif "fence" in question:
                 book = book.fence(question["fence"])
             elif "withdraw" in question:
@@ -86,7 +86,7 @@ class Witness:
             elif "void" in question and book.leases:
                 book = replace(book, void=True)
             self._keep(name, job, book)
-            ages = [renewals.now() - job.admitted.get(lease.serial, job.since) for lease in book.leases]
+            ages = [lease_renewals.now() - job.admitted.get(lease.serial, job.since) for lease in book.leases]
             return {"book": asdict(book), "silence": job.silence, "ages": ages}
 
     def _key(self, name: str) -> str | None:
@@ -102,10 +102,10 @@ class Witness:
             try:
                 if document["schema"] != _SCHEMA:
                     raise StateDamagedError(path=self._path(name), why=f"its schema is not {_SCHEMA}")
-                self._jobs[name] = _Job(book_of(document), renewals.now())
+                self._jobs[name] = _Job(book_of(document), lease_renewals.now())
             except (KeyError, TypeError, AttributeError) as error:
                 raise StateDamagedError(path=self._path(name), why=repr(error)) from error
-        return self._jobs.get(name) or _Job(Book(), renewals.now())
+        return self._jobs.get(name) or _Job(Book(), lease_renewals.now())
 
     def _keep(self, name: str, job: _Job, book: Book) -> None:
         if book != job.book:
@@ -115,9 +115,9 @@ class Witness:
 
     def _sweep(self) -> None:
         """Forget jobs that have long been silent. A wrong date alone never hits one that renews."""
-        if renewals.now() - self._swept < 2 * LONGEST_TERM:
+        if lease_renewals.now() - self._swept < 2 * LONGEST_TERM:
             return
-        before, self._swept = self._swept, renewals.now()
+        before, self._swept = self._swept, lease_renewals.now()
         for name, job in list(self._jobs.items()):
             with suppress(OSError):
                 if any(at > before for at in (*job.granted.values(), *job.admitted.values())):

@@ -24,10 +24,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from cw_snapshot.coordinator.limits import forbid_core_dumps
-from cw_snapshot.coordinator.ownership import UntrustedPathError, check_way, other_writers
+from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
+from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, check_way, other_writers
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.kernel import procfs, trusted_paths
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access import trusted_paths
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.shares.connections import Limits

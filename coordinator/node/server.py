@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 
 from cw_snapshot.coordinator.node.agent import CALLER, Agent
-from cw_snapshot.coordinator.node.leftovers import recover_dead_operations
+from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE
 from cw_snapshot.coordinator.protocol.tls import Identity
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service

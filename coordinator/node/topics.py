@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from importlib import import_module
 
-from cw_snapshot.coordinator.protocol.links import Facts
+from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 

@@ -23,15 +23,14 @@ from datetime import timedelta
 from functools import cache, partial
 from typing import Any
 
-from cw_snapshot.coordinator import acting
-from cw_snapshot.coordinator.cache.reading import NearestFirst, Whereabouts
-from cw_snapshot.coordinator.cache.shelves import Cache
-from cw_snapshot.coordinator.cache.writing import WriteBehind
-from cw_snapshot.coordinator.limits import forbid_core_dumps, raise_descriptor_limit, refuse_low_limits
-from cw_snapshot.coordinator.node import spawning
-from cw_snapshot.coordinator.node.roles import work_for
+from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.cache.node_cache import Cache
+from cw_snapshot.coordinator.cache.read_backend import NearestFirst, Whereabouts
+from cw_snapshot.coordinator.cache.write_backend import WriteBehind
+from cw_snapshot.coordinator.node import spawner
+from cw_snapshot.coordinator.node.operations.participant import Work, Workplace
+from cw_snapshot.coordinator.node.participants import work_for
 from cw_snapshot.coordinator.node.wire_checks import check_begin
-from cw_snapshot.coordinator.node.work import Work, Workplace
 from cw_snapshot.coordinator.protocol.barrier import (
     ENDINGS,
     Command,
@@ -44,19 +43,24 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.broker import WireBroker
 from cw_snapshot.coordinator.protocol.wire.frames import Frames
-from cw_snapshot.coordinator.protocol.wire.orders import from_wire
-from cw_snapshot.coordinator.records.jobs import tree_store
-from cw_snapshot.coordinator.records.ledger import PROMISE
-from cw_snapshot.coordinator.records.operations import Operation, operation
-from cw_snapshot.coordinator.records.own_jobs import trees_for
+from cw_snapshot.coordinator.protocol.wire.node_requests import from_wire
+from cw_snapshot.coordinator.records.jobs.decision_log import PROMISE
+from cw_snapshot.coordinator.records.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.user_view import trees_for
+from cw_snapshot.coordinator.records.operations.recording import Operation, operation
 from cw_snapshot.coordinator.records.requester import act_for
+from cw_snapshot.coordinator.resource_limits import (
+    forbid_core_dumps,
+    raise_descriptor_limit,
+    refuse_low_limits,
+)
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.coordinator.signals import ignore_signals
 from cw_snapshot.coordinator.state import BusyError, exclusive
 from cw_snapshot.errors import CwError
-from cw_snapshot.storage.compression import Compression
-from cw_snapshot.storage.keys import MasterKey
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.encryption.keys import MasterKey
+from cw_snapshot.storage.format.compression import Compression
 
 _UNREACHABLE = "the coordinator can't be reached any more"
 _WORKS = tuple(
@@ -242,7 +246,7 @@ def work_of(begin: wire.Begin, worker: Worker, settings: Settings, op: Operation
     keys = [MasterKey(begin.repository_key)] if begin.repository_key else []
     place = Workplace(
         settings_for(begin, settings),
-        trees_for(settings.state_dir, begin.tree, acting.ordinary_user()),
+        trees_for(settings.state_dir, begin.tree, caller_context.ordinary_user()),
         partial(Repository.open, begin.repository, keys),
         worker.broker,
         worker.progress,
@@ -291,9 +295,9 @@ def alone_on(begin: wire.Begin, settings: Settings) -> AbstractContextManager[No
 
 def main(arguments: Sequence[str]) -> int:
     """Entry point. Exits with 0 even if the operation failed, because the vote carries the error."""
-    if arguments[0] == spawning.SPAWNER:
+    if arguments[0] == spawner.SPAWNER:
         ignore_signals()
-        return spawning.serve(arguments, main, _WORKS)
+        return spawner.serve(arguments, main, _WORKS)
     frames = Frames(socket.socket(fileno=int(arguments[0])))
     raise_descriptor_limit()
     ignore_signals()  # it exits cleanly when its agent does

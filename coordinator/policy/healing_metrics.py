@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 
 from prometheus_client.core import Metric
 
-from cw_snapshot.coordinator.policy.case import Case
-from cw_snapshot.coordinator.policy.remedies import moves_left
+from cw_snapshot.coordinator.policy.healing.decisions import moves_left
+from cw_snapshot.coordinator.policy.healing.supervisor import Case
 
 _HELP = {
     "recoveries_total": "Tries to recover from a node loss.",

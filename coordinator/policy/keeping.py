@@ -15,18 +15,18 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
-from cw_snapshot.coordinator.limits import forbid_core_dumps
-from cw_snapshot.coordinator.opening import open_repository
-from cw_snapshot.coordinator.policy.document import Retention
-from cw_snapshot.coordinator.policy.rules import retention_policy
+from cw_snapshot.coordinator.open_repository import open_repository
+from cw_snapshot.coordinator.policy.config.model import Retention
+from cw_snapshot.coordinator.policy.config.rules import retention_policy
 from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.storage.candidates import candidates
-from cw_snapshot.storage.commit import SnapshotRef
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.catalog.retention import Candidate, RetentionPolicy, Verdict, judge
+from cw_snapshot.storage.catalog.retention_candidates import candidates
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError, UnsupportedFormatError
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.retention import Candidate, RetentionPolicy, Verdict, judge
+from cw_snapshot.storage.format.commit import SnapshotRef
 
 
 def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[Candidate]:

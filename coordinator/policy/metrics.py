@@ -13,8 +13,8 @@ from prometheus_client import CollectorRegistry, write_to_textfile
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from cw_snapshot.coordinator.policy import healing_metrics
-from cw_snapshot.coordinator.policy.case import Case
-from cw_snapshot.coordinator.policy.memory import JobMemory, Story, Task
+from cw_snapshot.coordinator.policy.healing.supervisor import Case
+from cw_snapshot.coordinator.policy.jobs.state import JobMemory, Story, Task
 
 _JOB = ("job_id", "policy")
 """Labels. Not `job`: that is Prometheus's own."""

@@ -18,16 +18,16 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.policy.clocks import Now
-from cw_snapshot.coordinator.policy.document import PolicyDocument
-from cw_snapshot.coordinator.policy.due import BEFORE_THE_END, Outcome, Timing, Watched
-from cw_snapshot.coordinator.policy.healer import Healer
-from cw_snapshot.coordinator.policy.job_errors import failing_alone
-from cw_snapshot.coordinator.policy.memory import REPOSITORY, JobMemory, Memory, Task
-from cw_snapshot.coordinator.policy.reading import read_policy
-from cw_snapshot.coordinator.policy.rules import Job, Rules, assign, grace_of, shown_schedule, timing
+from cw_snapshot.coordinator.policy.config.model import PolicyDocument
+from cw_snapshot.coordinator.policy.config.parser import read_policy
+from cw_snapshot.coordinator.policy.config.rules import Job, Rules, assign, grace_of, shown_schedule, timing
+from cw_snapshot.coordinator.policy.healing.healer import Healer
+from cw_snapshot.coordinator.policy.jobs.isolation import failing_alone
+from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, JobMemory, Memory, Task
+from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.policy.schedule.due import BEFORE_THE_END, Outcome, Timing, Watched
+from cw_snapshot.coordinator.policy.tasks import Work
 from cw_snapshot.coordinator.policy.timetable import Start, Timetable
-from cw_snapshot.coordinator.policy.work import Work
 from cw_snapshot.coordinator.state import make_private
 from cw_snapshot.errors import CwError, ExitCode
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from cw_snapshot.coordinator.policy.document import PolicyDocument
+from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 
 if __name__ == "__main__":
     print(json.dumps(PolicyDocument.model_json_schema(), indent=1))

@@ -15,10 +15,10 @@ from collections.abc import Callable, Mapping
 from heapq import heappop, heappush
 from typing import NamedTuple
 
-from cw_snapshot.coordinator.policy import due
-from cw_snapshot.coordinator.policy.clocks import Now
-from cw_snapshot.coordinator.policy.due import Due, Outcome, Past, Watched, Why
-from cw_snapshot.coordinator.policy.job_errors import failing_alone
+from cw_snapshot.coordinator.policy.jobs.isolation import failing_alone
+from cw_snapshot.coordinator.policy.schedule import due
+from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.policy.schedule.due import Due, Outcome, Past, Watched, Why
 
 _SET = 1.0
 """Seconds by which the two clocks drift apart before one counts as having been set."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.snapshot.phases import UNLOCK, Limits, RestoreLimits
+from cw_snapshot.snapshot.timing import UNLOCK, Limits, RestoreLimits
 
 _SECOND = timedelta(seconds=1)
 
@@ -29,7 +29,7 @@ PLAN = 600 * _SECOND
 """Digests of the job's files are compared."""
 GPU = 1800 * _SECOND
 """For the GPU memory of all nodes to reach the host, or to return. Each node has a shorter limit for its own
-(snapshot/phases.py); this one is for what hangs."""
+(snapshot/timing.py); this one is for what hangs."""
 HOLD = 300 * _SECOND
 """A rebuilt tree waits for the others, before its pages and after them; then its node ends it."""
 NCCL_LEASE = 10 * _SECOND

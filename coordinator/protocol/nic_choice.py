@@ -14,8 +14,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from cw_snapshot.coordinator.protocol.cut import Cut, Step
-from cw_snapshot.coordinator.protocol.links import Facts
+from cw_snapshot.coordinator.protocol.quiesce import Cut, Step
+from cw_snapshot.coordinator.protocol.transport import Facts
 
 USUAL = ""
 """In place of a NIC's name: the address that NCCL has chosen."""

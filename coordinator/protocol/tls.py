@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
 from cw_snapshot.coordinator.input_files import KEY
-from cw_snapshot.coordinator.ownership import check_file, warn
+from cw_snapshot.coordinator.trusted_paths import check_file, warn
 from cw_snapshot.errors import CwError, ExitCode
 
 COORDINATOR = "cw-snapshot-coordinator"
@@ -23,7 +23,7 @@ must not command the others."""
 class CertificateError(CwError):
     """{path} can't be used: {why}
 
-    Fix: `cw-snapshot lab up` makes certificates for a lab; on a cluster see docs/nodes.md.
+    Fix: `cw-snapshot lab up` makes certificates for a lab; on a cluster see docs/guides/cluster.md.
     """
 
     code = "certificate"

@@ -1,7 +1,7 @@
 """The audit trail: JSON lines that say who did what, sent to syslog and appended to a file.
 
 An action leaves one line before it does anything and one with its outcome, so a killed command has left its
-first. Nothing here raises or is called in a pause. Format: docs/users.md.
+first. Nothing here raises or is called in a pause. Format: docs/guides/users.md.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cw_snapshot.coordinator.ownership import warn
 from cw_snapshot.coordinator.records.requester import origin, who
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.trusted_paths import warn
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.kernel.trusted_paths import hold, is_foreign
-from cw_snapshot.snapshot.output import room
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold, is_foreign
+from cw_snapshot.snapshot.output import disk_reserve
 
 if TYPE_CHECKING:
-    from cw_snapshot.storage.commit import SnapshotRef
-    from cw_snapshot.storage.repository import Repository
+    from cw_snapshot.storage.catalog.repository import Repository
+    from cw_snapshot.storage.format.commit import SnapshotRef
 
 _AUTHPRIV_INFO = 10 << 3 | 6
 """syslog(3). Ordinary users can't read this facility."""
@@ -133,7 +133,7 @@ def _append(path: str, line: bytes, *, denial: bool, users: bool) -> None:
         if is_foreign(seen) and seen.st_uid != folder.stat.st_uid:
             raise OSError(errno.EPERM, f"it belongs to uid {seen.st_uid}")
         disk = os.fstatvfs(fd)
-        free, reserve = disk.f_bavail * disk.f_frsize, room.reserve(disk)
+        free, reserve = disk.f_bavail * disk.f_frsize, disk_reserve.reserve(disk)
         if reserve and ((denial and seen.st_size > (free - reserve) / 2) or (users and free < reserve / 2)):
             raise OSError(errno.ENOSPC, "its disk is nearly full; rotate it, or free space")
         if seen.st_size and os.pread(fd, 1, seen.st_size - 1) != b"\n":  # a full disk tore the last line

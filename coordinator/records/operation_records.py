@@ -12,13 +12,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator import acting
+from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.records.liveness import lives, seen_from_here
 from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.coordinator.records.presence import lives, seen_from_here
 from cw_snapshot.coordinator.state import StateDamagedError, read_json
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.procfs import boot_id
-from cw_snapshot.storage.owners import LATEST, ROOT, parse_latest
+from cw_snapshot.storage.catalog.owners import LATEST, ROOT, parse_latest
 
 RECORD = "operation.json"
 RECOVERABLE = "recoverable.json"
@@ -127,7 +127,7 @@ def by_age(state_dir: Path) -> list[Path]:
         except FileNotFoundError:  # it was just deleted
             return path.name[:_TIME_LENGTH], 0
 
-    uid = acting.ordinary_user()
+    uid = caller_context.ordinary_user()
     seen = (path for path in folder.iterdir() if uid is None or read_record(path).get("owner") == of_uid(uid))
     return sorted(seen, key=age)
 

@@ -1,10 +1,10 @@
-"""Whose a job is. Owners and their snapshots: :mod:`cw_snapshot.storage.owners`."""
+"""Whose a job is. Owners and their snapshots: :mod:`cw_snapshot.storage.catalog.owners`."""
 
 from __future__ import annotations
 
 from typing import Protocol
 
-from cw_snapshot.storage.owners import ROOT, of_uid, of_user, owner_of_commit
+from cw_snapshot.storage.catalog.owners import ROOT, of_uid, of_user, owner_of_commit
 
 __all__ = ["ROOT", "Owned", "of_uid", "of_user", "owner_of", "owner_of_commit"]
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator import acting
+from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.records.operation_records import host
 
 VIA = "CW_SNAPSHOT_VIA"
@@ -22,8 +22,8 @@ def act_for(caller: Mapping[str, Any]) -> None:
     :param caller: `uid`; `via`, the way in (`socket`, `standby`, `agent`, `policy`); and what else tells
         where the call came from: `pid`, `owner`, `container`, `pod`, `address`. `user` defaults to the uid's.
     """
-    acting.caller.clear()
-    acting.caller.update(caller)
+    caller_context.caller.clear()
+    caller_context.caller.update(caller)
 
 
 def who(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
@@ -33,11 +33,11 @@ def who(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
 
     :param environment: None for ours.
     """
-    uid = acting.caller.get("uid", os.getuid())
+    uid = caller_context.caller.get("uid", os.getuid())
     sudo_user = (os.environ if environment is None else environment).get("SUDO_USER")
     found = {"user": _name(uid), "uid": uid, "host": host()}
-    if acting.caller:
-        return found | acting.caller
+    if caller_context.caller:
+        return found | caller_context.caller
     if sudo_user and sudo_user != found["user"]:
         found["sudo_user"] = sudo_user
     return found
@@ -45,7 +45,7 @@ def who(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
 
 def origin() -> dict[str, Any]:
     """Where this command comes from; empty if it serves a caller."""
-    if acting.caller:
+    if caller_context.caller:
         return {}
     ssh = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
     return {"via": os.environ.get(VIA, "command"), **login_of(os.getpid()), **({"ssh": ssh} if ssh else {})}

@@ -5,21 +5,21 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass, replace
 
-from cw_snapshot.coordinator.lead.agent_site import AgentSite
-from cw_snapshot.coordinator.lead.failures import MoveAbortedError
-from cw_snapshot.coordinator.lead.migrate import migrate
-from cw_snapshot.coordinator.lead.move_plan import MoveReport, MoveRequest
-from cw_snapshot.coordinator.lead.move_verdict import located
-from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
-from cw_snapshot.coordinator.lead.restore import restore
-from cw_snapshot.coordinator.lead.site import Progress
-from cw_snapshot.coordinator.lead.take import take
-from cw_snapshot.coordinator.opening import open_repository
+from cw_snapshot.coordinator.cluster.interrupted_migration import located
+from cw_snapshot.coordinator.migration.migrate import migrate
+from cw_snapshot.coordinator.migration.plan import MoveReport, MoveRequest
+from cw_snapshot.coordinator.open_repository import open_repository
+from cw_snapshot.coordinator.operations.cluster_executor import AgentSite
+from cw_snapshot.coordinator.operations.executor import Progress
+from cw_snapshot.coordinator.operations.failures import MoveAbortedError
+from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
+from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.operations.take import take
+from cw_snapshot.coordinator.recovery.node_survey import census
 from cw_snapshot.coordinator.recovery.spares import Exchange
-from cw_snapshot.coordinator.recovery.survey import census
 from cw_snapshot.coordinator.schedulers import scheduler_of
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.storage.commit import SnapshotRef
+from cw_snapshot.storage.format.commit import SnapshotRef
 
 _NO_BETTER = ("busy", "container-stays", "restore-refused", "placement")
 """Refusals of a move that a restart would meet, too."""

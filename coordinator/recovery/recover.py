@@ -10,38 +10,45 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 
-from cw_snapshot.coordinator.lead import leases
-from cw_snapshot.coordinator.lead.agent_site import AgentSite
-from cw_snapshot.coordinator.lead.cluster import Cluster, answers_of, ask_all
-from cw_snapshot.coordinator.lead.containers import check_targets
-from cw_snapshot.coordinator.lead.move_verdict import settle
-from cw_snapshot.coordinator.lead.recoverable import Sources, sources
+from cw_snapshot.coordinator.cluster import leases
+from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.interrupted_migration import settle
+from cw_snapshot.coordinator.cluster.recoverable import Sources, sources
 from cw_snapshot.coordinator.lead.reports import RestoreReport
-from cw_snapshot.coordinator.lead.requests import RestoreRequest
-from cw_snapshot.coordinator.lead.restore import restore
-from cw_snapshot.coordinator.lead.site import Progress
+from cw_snapshot.coordinator.operations.cluster_executor import AgentSite
+from cw_snapshot.coordinator.operations.containers import check_targets
+from cw_snapshot.coordinator.operations.executor import Progress
+from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.abort import end_takes_and_moves
-from cw_snapshot.coordinator.records.cluster_records import JobRecords
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.operation_records import last_snapshot
-from cw_snapshot.coordinator.recovery.inquest import BY_LEASE, Coroner, Inquest
-from cw_snapshot.coordinator.recovery.losses import Sighting, is_later, lineage, orphans, out_of_reach, stale
+from cw_snapshot.coordinator.records.operations.abort import end_takes_and_moves
+from cw_snapshot.coordinator.recovery.failure_detector import BY_LEASE, Coroner, Inquest
+from cw_snapshot.coordinator.recovery.lost_trees import (
+    Sighting,
+    is_later,
+    lineage,
+    orphans,
+    out_of_reach,
+    stale,
+)
+from cw_snapshot.coordinator.recovery.node_survey import Census, census
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, Stopwatch
 from cw_snapshot.coordinator.recovery.spares import Exchange
-from cw_snapshot.coordinator.recovery.survey import Census, census
 from cw_snapshot.coordinator.schedulers import scheduler_of
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import signal_behind
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.files.rules import FilePolicy
-from cw_snapshot.storage.commit import Commit
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
 
 _MOST_SNAPSHOTS = 3
 """If as many fail, the nodes are more likely at fault."""
 _OLDER_MAY_DO = ("restore-aborted", "files-differ")
-"""Files differ for good if the take has caught the job in mid-save (docs/files.md)."""
+"""Files differ for good if the take has caught the job in mid-save (docs/guides/files.md)."""
 _FOR_STORE = timedelta(minutes=2)
 
 

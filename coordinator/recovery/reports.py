@@ -8,18 +8,18 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from cw_snapshot.coordinator.lead.cluster import Cluster
+from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.lead.reports import RestoreReport
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
-from cw_snapshot.coordinator.recovery import steps
-from cw_snapshot.coordinator.recovery.inquest import Inquest
-from cw_snapshot.storage.commit import Commit
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.recovery import step_numbers
+from cw_snapshot.coordinator.recovery.failure_detector import Inquest
+from cw_snapshot.storage.format.commit import Commit
 
 
 @dataclass(slots=True)
 class RecoverReport:
-    """A recovery or its plan (docs/json.md)."""
+    """A recovery or its plan (docs/reference/json.md)."""
 
     job: str
     recovered: bool = False
@@ -48,7 +48,7 @@ class Stopwatch:
         self.report = report
         self._cluster, self._pattern = cluster, pattern
         self._died = self._lapped = time.time()
-        self._last: steps.LastStep | None = None
+        self._last: step_numbers.LastStep | None = None
 
     def lap(self, phase: str) -> None:
         """A phase has ended."""
@@ -59,7 +59,7 @@ class Stopwatch:
         """Call it before the survivors are ended: their logs are evidence."""
         job, report = found.loss.job, self.report
         survivors = {tree: node for tree, node in enumerate(job.nodes) if node in found.census.awake}
-        self._last = last = steps.last_step(job.id, survivors, self._cluster, self._pattern)
+        self._last = last = step_numbers.last_step(job.id, survivors, self._cluster, self._pattern)
         silent_for = found.lease.silent_for if found.lease else {}
         heard = [seconds for tree, seconds in silent_for.items() if tree in found.loss.trees]
         quiet = [
@@ -89,7 +89,7 @@ class Stopwatch:
     def await_first_step(self, restored: RestoreReport) -> None:
         if (last := self._last) is None:
             return
-        first = steps.first_step(
+        first = step_numbers.first_step(
             self.report.job,
             last.tree,
             node=self.report.trees[last.tree]["to"],

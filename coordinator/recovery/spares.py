@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-from cw_snapshot.coordinator.lead.cluster import Cluster
-from cw_snapshot.coordinator.lead.cluster_jobs import vacant
-from cw_snapshot.coordinator.lead.move_plan import NoSpareError
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.recovery.survey import Census, undecided
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.jobs import vacant
+from cw_snapshot.coordinator.migration.plan import NoSpareError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.recovery.node_survey import Census, undecided
 from cw_snapshot.coordinator.schedulers import Scheduler
 from cw_snapshot.errors import CwError
 

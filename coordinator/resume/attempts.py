@@ -14,15 +14,15 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from cw_snapshot.coordinator.policy.keeping import snapshots_of
-from cw_snapshot.coordinator.records.job_names import is_named_for
+from cw_snapshot.coordinator.records.jobs.ids import is_named_for
 from cw_snapshot.coordinator.signals import signal_behind
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.storage.commit import SnapshotRef
+from cw_snapshot.storage.catalog.bad_marks import distrust_packs, mark_bad
+from cw_snapshot.storage.catalog.owners import ROOT
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError
-from cw_snapshot.storage.marks import distrust_packs, mark_bad
-from cw_snapshot.storage.owners import ROOT
-from cw_snapshot.storage.reader import TreeReader
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.storage.read.reader import TreeReader
 
 _TRIES = 2
 """Attempts per snapshot when criu fails: memory may have been short."""
@@ -51,8 +51,8 @@ _DEAD = (ExitCode.ABORTED, ExitCode.INTERNAL)
 class NotResumedError(CwError):
     """Job {job} has snapshots, but none can be restored here; it was not started from scratch.
 
-    Fix: resolve what blocks the newest snapshot; docs/files.md has the choices for changed files. To start
-    from the beginning anyway: `cw-snapshot run`, or another --job-id.
+    Fix: resolve what blocks the newest snapshot; docs/guides/files.md has the choices for changed files. To
+    start from the beginning anyway: `cw-snapshot run`, or another --job-id.
     """
 
     code = "not-resumed"

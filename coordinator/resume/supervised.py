@@ -14,23 +14,23 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
-from cw_snapshot.coordinator.lead.restore import restore
-from cw_snapshot.coordinator.lead.site import Quiet, Site
-from cw_snapshot.coordinator.lead.take import take
-from cw_snapshot.coordinator.lead.this_machine import ThisMachine
-from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
+from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment, start_job
+from cw_snapshot.coordinator.operations.executor import Quiet, Site
+from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
+from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.cluster_records import JobRecords
-from cw_snapshot.coordinator.records.jobs import JobState
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobState
+from cw_snapshot.coordinator.records.jobs.termination import wait
 from cw_snapshot.coordinator.records.operation_records import ended_with
-from cw_snapshot.coordinator.records.stopping import wait
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import label, together
-from cw_snapshot.storage.commit import SnapshotRef
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import SnapshotRef
 
 Tell = Callable[[str], None]
 

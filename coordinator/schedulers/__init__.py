@@ -1,9 +1,9 @@
-"""Whoever hands out a cluster's nodes: their states, spares, and draining (docs/spares.md)."""
+"""Whoever hands out a cluster's nodes: their states, spares, and draining (docs/guides/failures.md)."""
 
 from __future__ import annotations
 
-from cw_snapshot.coordinator import allocation
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator import slurm_allocation
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.plain import PlainScheduler
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
 from cw_snapshot.coordinator.schedulers.slurm import SlurmScheduler
@@ -18,6 +18,6 @@ def scheduler_of(job: ClusterJob, settings: Settings) -> Scheduler:
     :raises SettingsError: the cluster file's `spares` or `node_states` can't be used.
     """
     plain = PlainScheduler.of(job, settings)
-    if settings.ask_slurm and allocation.JOB in job.labels:
+    if settings.ask_slurm and slurm_allocation.JOB in job.labels:
         return SlurmScheduler(plain, settings.spare_timeout)
     return plain

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from cw_snapshot.coordinator.input_files import read_cluster_file
-from cw_snapshot.coordinator.ownership import check_file
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
-from cw_snapshot.coordinator.schedulers.marks import Marks
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.schedulers.node_state_files import Marks
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
 from cw_snapshot.coordinator.settings import Settings, SettingsError
+from cw_snapshot.coordinator.trusted_paths import check_file
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.given_path import given_path
 

@@ -12,7 +12,7 @@ from cw_snapshot.errors import CwError, ExitCode
 class NoSparesError(CwError):
     """Job {job} needs more spare nodes than there are: {count} needed, {found} found.
 
-    Fix: free or add a node and start its agent, or name nodes with --to; see docs/spares.md.
+    Fix: free or add a node and start its agent, or name nodes with --to; see docs/guides/failures.md.
     """
 
     code = "no-spares"

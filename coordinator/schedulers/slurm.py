@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
 
-from cw_snapshot.coordinator import allocation
-from cw_snapshot.coordinator.ownership import warn
+from cw_snapshot.coordinator import slurm_allocation
 from cw_snapshot.coordinator.records.owners import of_uid, owner_of
 from cw_snapshot.coordinator.schedulers import slurm_client as client
 from cw_snapshot.coordinator.schedulers.plain import PlainScheduler
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
-from cw_snapshot.coordinator.schedulers.slurm_facts import SlurmJob, SlurmNode
+from cw_snapshot.coordinator.schedulers.slurm_output import SlurmJob, SlurmNode
+from cw_snapshot.coordinator.trusted_paths import warn
 from cw_snapshot.errors import CwError, ExitCode
 
 
@@ -43,7 +43,7 @@ class SlurmScheduler(Scheduler):
 
     def __init__(self, plain: PlainScheduler, limit: timedelta) -> None:
         self._plain, self._job, self._limit = plain, plain.job, limit
-        self._number = self._job.labels[allocation.JOB]
+        self._number = self._job.labels[slurm_allocation.JOB]
         self._added: list[str] = []
         self._verified = False
         """The allocation was seen to hold a node of the job; it may give them all up afterwards."""

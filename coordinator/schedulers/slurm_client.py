@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, TypeVar
 
-from cw_snapshot.coordinator.schedulers import slurm_facts
-from cw_snapshot.coordinator.schedulers.slurm_facts import SlurmJob, SlurmNode
+from cw_snapshot.coordinator.schedulers import slurm_output
+from cw_snapshot.coordinator.schedulers.slurm_output import SlurmJob, SlurmNode
 from cw_snapshot.errors import CwError, ExitCode
 
 ANSWER = timedelta(seconds=15)
@@ -29,10 +29,10 @@ WITHOUT_SLURM = "To pass over Slurm, set CW_SNAPSHOT_ASK_SLURM=no and name nodes
 _FIXES = {
     "allocate failed: Requested operation not supported": (
         "add permit_job_expansion to SchedulerParameters in slurm.conf, or give jobs an idle node of their "
-        "own; see docs/spares.md."
+        "own; see docs/guides/failures.md."
     ),
     "Unable to allocate": (
-        "free a node of the job's partition, or raise the setting `spare_timeout`; see docs/spares.md."
+        "free a node of the job's partition, or raise the setting `spare_timeout`; see docs/guides/failures.md."
     ),
 }
 _T = TypeVar("_T")
@@ -88,20 +88,20 @@ def _ask(what: str, parse: Callable[[str], _T], *words: str) -> _T:
 
 def job(*selection: str) -> SlurmJob:
     """The one job that these options of squeue select."""
-    words = ("squeue", *selection, "--states=all", f"--Format={slurm_facts.JOB_FORMAT}")
-    return _ask(f"describe the job ({selection[0]})", slurm_facts.parse_job, *words)
+    words = ("squeue", *selection, "--states=all", f"--Format={slurm_output.JOB_FORMAT}")
+    return _ask(f"describe the job ({selection[0]})", slurm_output.parse_job, *words)
 
 
 def nodes() -> dict[str, SlurmNode]:
     """All nodes that are in a partition."""
-    words = ("sinfo", "--Node", f"--Format={slurm_facts.NODE_FORMAT}")
-    return _ask("describe its nodes", slurm_facts.parse_nodes, *words)
+    words = ("sinfo", "--Node", f"--Format={slurm_output.NODE_FORMAT}")
+    return _ask("describe its nodes", slurm_output.parse_nodes, *words)
 
 
 def cpus_of(found: SlurmJob) -> int:
     """How many CPUs a job's nodes have, allocated to it or not."""
-    words = ("sinfo", "--Node", f"--nodes={found.hostlist}", f"--Format={slurm_facts.CPU_FORMAT}")
-    return sum(_ask("describe the job's nodes", slurm_facts.parse_cpus, *words).values())
+    words = ("sinfo", "--Node", f"--nodes={found.hostlist}", f"--Format={slurm_output.CPU_FORMAT}")
+    return sum(_ask("describe the job's nodes", slurm_output.parse_cpus, *words).values())
 
 
 def nodes_of(found: SlurmJob) -> list[str]:
@@ -121,13 +121,13 @@ def check_expansion(target: SlurmJob) -> None:
     if not (target.asked_gres or target.exclusive):
         return
     shown = run("show its configuration", "scontrol", "show", "config").stdout
-    if why := target.expansion_obstacle(slurm_facts.parse_configuration(shown)):
+    if why := target.expansion_obstacle(slurm_output.parse_configuration(shown)):
         raise SlurmRefusedError(
             what=f"add nodes to job {target.number}: it can't expand a job with GPUs or other GRES",
             evidence=[why, "SelectType is select/cons_tres", "nothing was queued or preempted"],
             fix="give the allocation a spare of its own: ask Slurm for one node more than you pass to "
             f"--nodes. For now, `scontrol requeue {target.number}` resumes the job from its newest durable "
-            "snapshot; see docs/spares.md.",
+            "snapshot; see docs/guides/failures.md.",
         )
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from cw_snapshot.coordinator import acting
+from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.records.owners import ROOT, of_uid
 from cw_snapshot.coordinator.shares.slots import Limit, Slots
 
@@ -30,7 +30,7 @@ class CallLimiter:
         :param call: the method's name, or the topic of a question.
         :raises LimitError: its owner has too many of that kind.
         """
-        uid = acting.ordinary_user(caller)
+        uid = caller_context.ordinary_user(caller)
         owner = caller.get("owner", ROOT) if uid is None else of_uid(uid)
         if owner == ROOT or call in _UNLIMITED:
             yield

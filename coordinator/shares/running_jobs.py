@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cw_snapshot.coordinator.records.own_jobs import running_jobs_of
+from cw_snapshot.coordinator.records.jobs.user_view import running_jobs_of
 from cw_snapshot.coordinator.records.owners import ROOT
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import LimitError

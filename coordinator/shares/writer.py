@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from cw_snapshot.coordinator.shares.memory import MemoryShare
 from cw_snapshot.snapshot import work_folder
-from cw_snapshot.storage.writer import TreeWriter
+from cw_snapshot.storage.write.writer import TreeWriter
 
 RENEW_SECONDS = 0.2
 

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cw_snapshot.coordinator.opening import open_repository
-from cw_snapshot.coordinator.records import start_findings
-from cw_snapshot.coordinator.records.job_names import NameNotYoursError, is_named_for, prefixes
-from cw_snapshot.coordinator.records.own_jobs import keeps_id
+from cw_snapshot.coordinator.open_repository import open_repository
+from cw_snapshot.coordinator.records.jobs import start_findings
+from cw_snapshot.coordinator.records.jobs.ids import NameNotYoursError, is_named_for, prefixes
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.jobs.user_view import keeps_id
 from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
-from cw_snapshot.coordinator.records.standbys import Standby
-from cw_snapshot.coordinator.standby.caller import Caller
-from cw_snapshot.coordinator.standby.claims import may_claim
+from cw_snapshot.coordinator.standby.client import Caller
+from cw_snapshot.coordinator.standby.job_ids import may_claim
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.containers.preflight_checks import obstacles
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.preflight.container_findings import obstacles
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.repository import Repository
 
 
 class JobIdTakenError(CwError):
@@ -41,7 +41,7 @@ class ContainerHasJobError(CwError):
 class AgentAloneError(CwError):
     """This node's agent knows no other nodes, so it can't serve a job of {trees} containers.
 
-    Fix: start every agent with --node, --listen and the setting `cluster` (docs/containers.md).
+    Fix: start every agent with --node, --listen and the setting `cluster` (docs/guides/containers.md).
     """
 
     code = "agent-alone"

@@ -10,14 +10,14 @@ import socket
 import sys
 import traceback
 
-from cw_snapshot.coordinator.limits import raise_descriptor_limit
 from cw_snapshot.coordinator.node.local_socket import credentials
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records import audit, requester
+from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.coordinator.shares.connections import claim
 from cw_snapshot.coordinator.shares.running_jobs import refuse_one_more
-from cw_snapshot.coordinator.standby.caller import Caller, send
+from cw_snapshot.coordinator.standby.client import Caller, send
 from cw_snapshot.coordinator.standby.service import NODE
 from cw_snapshot.errors import CwError, InternalError, LimitError, SystemFailedError
 
@@ -30,16 +30,16 @@ def _serve(caller: Caller) -> None:
         caller.tell(str(error))  # without `refused`, the standby asks again
         return
     if caller.request.kind == "begin":
-        from cw_snapshot.coordinator.standby.beginning import begin
+        from cw_snapshot.coordinator.standby.on_begin import begin
 
         refuse_one_more(caller.settings, caller.container.owner, caller.job)
         begin(caller)
     elif caller.request.kind == "notice":
-        from cw_snapshot.coordinator.standby.saving import save
+        from cw_snapshot.coordinator.standby.on_notice import save
 
         save(caller)
     else:
-        from cw_snapshot.coordinator.standby.ending import end
+        from cw_snapshot.coordinator.standby.on_ended import end
 
         end(caller)
 

@@ -9,21 +9,21 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from cw_snapshot.coordinator.lead.cluster import Cluster, answers_of, ask_all
-from cw_snapshot.coordinator.lead.cluster_jobs import (
+from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.jobs import (
     ClusterJobRunsError,
     NodesMayRunJobError,
     ask_everybody,
     ask_patiently,
 )
-from cw_snapshot.coordinator.opening import open_repository
-from cw_snapshot.coordinator.protocol.probe import ProbeResult, probe
+from cw_snapshot.coordinator.open_repository import open_repository
+from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
-from cw_snapshot.coordinator.records.standbys import Standby
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.schedulers import scheduler_of
-from cw_snapshot.coordinator.standby.caller import Caller
-from cw_snapshot.coordinator.standby.silence import SilentNodes
+from cw_snapshot.coordinator.standby.client import Caller
+from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 

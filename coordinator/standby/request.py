@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 
-from cw_snapshot.coordinator.records.jobs import check_identity, parse_labels
+from cw_snapshot.coordinator.records.jobs.local import check_identity, parse_labels
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import UsageError
-from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 
 MESSAGE = 16384
 """The largest message, in bytes (standby_c/standby.h)."""

@@ -8,14 +8,14 @@ import shutil
 from pathlib import Path
 
 from cw_snapshot.coordinator.node import local_socket
-from cw_snapshot.coordinator.opening import repository_url
-from cw_snapshot.coordinator.records.standbys import builds_registry
+from cw_snapshot.coordinator.open_repository import repository_url
+from cw_snapshot.coordinator.records.jobs.standbys import builds_registry
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares.connections import Limits
 from cw_snapshot.coordinator.shares.slots import Limit
 from cw_snapshot.coordinator.state import make_private
-from cw_snapshot.snapshot.files.builds import BUILDS, Builds
-from cw_snapshot.snapshot.kernel.roots import ContainerRoot
+from cw_snapshot.snapshot.files.library_builds import BUILDS, Builds
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.native import native_dir
 
 NODE = "CW_SNAPSHOT_AGENT_NODE"

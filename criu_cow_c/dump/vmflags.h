@@ -3,7 +3,7 @@
  * criu reads /proc/PID/smaps only for the VmFlags lines, but the kernel walks all page tables to make it:
  * 10-20 ms per GiB of 4 KiB pages, inside the pause. The controller reads the flags before the stop and
  * passes them as a table; here they are joined with /proc/PID/maps, which costs no walk. Flags that changed
- * meanwhile are corrected afterwards from the shadow's smaps (snapshot/memory/vm_flags.py), so the table is a
+ * meanwhile are corrected afterwards from the shadow's smaps (snapshot/memory/shadows/vm_flags.py), so the table is a
  * hint and never the last word.
  */
 #ifndef CW_VMFLAGS_H

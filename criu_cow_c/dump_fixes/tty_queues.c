@@ -3,7 +3,7 @@
  * A terminal can't be peeked at, so criu reads both ends empty and writes the bytes back (criu/tty.c,
  * tty_dump_queued_data). They pass the line discipline twice: the running job gets "\r\r\n", a second echo,
  * and whole lines behind a half-typed one. Here criu finds both ends empty, and its log says what the
- * snapshot lacks (snapshot/files/lost_state.py).
+ * snapshot lacks (snapshot/files/special/lost_state.py).
  */
 #define _GNU_SOURCE
 #undef _FORTIFY_SOURCE

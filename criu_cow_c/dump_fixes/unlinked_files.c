@@ -3,7 +3,7 @@
  * criu would link it as link_remap.N into the folder of the deleted name and remove that link when the job
  * resumes (criu/files-reg.c, create_link_remap): no restore could find it, two dumps would want the same N,
  * and a criu that is killed leaves it. We skip the link and write its target to CW_COW_LINKS, and the
- * controller puts the file's remaining name into the images (snapshot/files/linked.py).
+ * controller puts the file's remaining name into the images (snapshot/files/special/deleted_links.py).
  */
 #define _GNU_SOURCE
 #include "../base/env.h"

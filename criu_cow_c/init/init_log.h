@@ -1,5 +1,5 @@
 /* A job's log: cw-init copies it from a pipe, so that the job's writes never meet a full disk, and the disk
- * never fills with them (docs/logs.md).
+ * never fills with them (docs/guides/snapshots.md).
  *
  * cw-init keeps the pipe's read end as its descriptor 0 and the log as 1. A take finds them there
  * (snapshot/output_log.py).

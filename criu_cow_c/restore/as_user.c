@@ -2,7 +2,7 @@
  *
  * These are the calls of criu/files-reg.c and criu/sk-unix.c. The kernel decides about each, so swapping a name
  * meanwhile gains nothing. Without the file `as-user` among the images, nothing is changed. Its fields end with
- * a zero byte (snapshot/files/access/remade.py):
+ * a zero byte (snapshot/files/access/recreated_files.py):
  *
  *     UID GID CAPABILITIES GROUP...
  *     a new folder of root's with a random name, for deleted files that the user can't recreate; or empty

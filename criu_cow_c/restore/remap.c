@@ -1,7 +1,7 @@
 /* Preloaded into a restoring criu: restored tasks, which are its forks, take over pages that were written into
- * its memory ahead of time. docs/internals/adoption.md explains why this works.
+ * its memory ahead of time. docs/internals/remapping.md explains why this works.
  *
- * CW_ADOPT is the descriptor of a shared table of steps (snapshot/memory/adoption_table.py). This file decides
+ * CW_ADOPT is the descriptor of a shared table of steps (snapshot/memory/staging/remap_table.py). This file decides
  * nothing: it carries out the steps, and ends the task if one fails or criu asks for something else.
  *
  * On aarch64 it also restores SVE registers (base/sve.h) and pointer authentication keys, with or without a table.

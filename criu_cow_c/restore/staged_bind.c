@@ -3,7 +3,7 @@
  * criu unlinks the path, binds to it, sets its owner and mode, and connects clients to it (criu/sk-unix.c).
  * On a shared file system that would cut off the source, which may still resume. If the controller has made a
  * folder PATH.cw-arriving, all this happens to PATH.cw-arriving/.cw-socket instead, which the controller
- * renames after the verdict (snapshot/move/footprint.py). The socket must still report PATH as its name, so
+ * renames after the verdict (snapshot/migration/file_changes.py). The socket must still report PATH as its name, so
  * it is bound with that folder as the root directory.
  */
 #define _GNU_SOURCE

@@ -1,4 +1,4 @@
-/* cw-call: makes stopped threads run system calls that act only on their caller (snapshot/injected.py).
+/* cw-call: makes stopped threads run system calls that act only on their caller (snapshot/kernel/injected_calls.py).
  *
  * argument: the inode of the threads' pid namespace.
  * stdin: TID CODE NUMBER POINTER, 5 arguments and 16 words of data, for each call. CODE is private, readable

@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
-from cw_snapshot.snapshot.cost.job_facts import HUGE_BYTES, is_anonymous
+from cw_snapshot.snapshot.cost.tree_size import HUGE_BYTES, is_anonymous
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, ProcessGoneError

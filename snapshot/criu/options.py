@@ -13,7 +13,7 @@ _GHOST_LIMIT = (1 << 32) - 1
 """Size limit in bytes for a deleted file that criu carries; the field is 32 bits wide."""
 
 _WARNINGS = 2
-"""The log level at which criu says what it drops; snapshot/files/lost_state.py reads that."""
+"""The log level at which criu says what it drops; snapshot/files/special/lost_state.py reads that."""
 
 
 NO_BREAKPOINTS = {"CRIU_FAULT": "130"}

@@ -23,8 +23,8 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import FileRecord, absolute, leading
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import holders, procfs
-from cw_snapshot.snapshot.kernel.roots import Root
-from cw_snapshot.snapshot.kernel.trusted_paths import Held, hold, look
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import Held, hold, look
 
 KINDS = {1: "POSIX", 2: "flock", 4: "OFD", 8: "lease"}
 """By criu's flag (criu/include/file-lock.h)."""

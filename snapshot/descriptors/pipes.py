@@ -13,7 +13,7 @@ from pathlib import Path
 from cw_snapshot.snapshot.descriptors import table
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import holders, procfs
-from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
 
 _BOTH = stat.S_IRUSR | stat.S_IWUSR
 _FIFO = Finding(

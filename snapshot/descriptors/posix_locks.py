@@ -11,10 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import injected
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.descriptors.locks import FLOCK
-from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import injected_calls, procfs
 from cw_snapshot.snapshot.kernel.architecture import sve_bits
 from cw_snapshot.snapshot.kernel.tree import Member
 
@@ -70,8 +69,8 @@ def take_again(folder: Path, members: Sequence[Member], limit: timedelta) -> lis
                 notes.append(
                     f"the job has lost its POSIX lock on {path}: taking it would destroy SVE registers"
                 )
-            elif why := injected.run(
-                [injected.Call(member.pid, "fcntl", (lock.fd, fcntl.F_SETLK, asked))], limit
+            elif why := injected_calls.run(
+                [injected_calls.Call(member.pid, "fcntl", (lock.fd, fcntl.F_SETLK, asked))], limit
             ):
                 raise LockLostError(path=path, why=why)
     return notes

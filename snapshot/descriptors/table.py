@@ -43,9 +43,13 @@ def _refused(
     return TABLE[-1]
 
 
-_NODE, _PLACES, _PORTS = "descriptors/node.py", "files/place_restore.py", "network/listening.py"
+_NODE, _PLACES, _PORTS = (
+    "snapshot/descriptors/node_findings.py",
+    "snapshot/files/restore/missing_paths.py",
+    "snapshot/network/bound_ports.py",
+)
 
-FILE = _row("regular file, open or mapped", "the same content at its path", "files/rules.py")
+FILE = _row("regular file, open or mapped", "the same content at its path", "snapshot/files/restore/rules.py")
 LIBRARY = _row(
     "mapped library of the system", "the same build, or the snapshot's copy", "libraries/restore.py"
 )
@@ -57,7 +61,11 @@ LOCK = _row(
     "descriptors/posix_locks.py",
 )
 DELETED = _row(
-    "deleted file or folder", "a writable place for it", "files/ghosts.py", "files/linked.py", _NODE
+    "deleted file or folder",
+    "a writable place for it",
+    "snapshot/files/special/ghosts.py",
+    "snapshot/files/special/deleted_links.py",
+    _NODE,
 )
 FOLDER = _row("folder", "a folder at its path", _PLACES)
 LINK = _row("symbolic link (O_PATH)", "a link at its path", _NODE)
@@ -65,16 +73,24 @@ KERNEL_FILE = _row("file of /proc, /sys or a cgroup", "its counterpart on the no
 PIPE = _row("pipe", "both ends in the job, or it is the job's stdio", "descriptors/pipes.py")
 FIFO = _row("FIFO", "a FIFO at its path; unread bytes only once", _PLACES, "descriptors/pipes.py", _NODE)
 DEVICE = _row("/dev/null, zero, full, random, urandom, kmsg", "the device, with its mode", _NODE)
-TERMINAL = _row("pseudo-terminal", "its master in the job; a free number", "files/terminals.py")
-EVENTFD = _row("eventfd", "nothing; some state is lost", "files/lost_state.py")
+TERMINAL = _row(
+    "pseudo-terminal", "its master in the job; a free number", "snapshot/files/special/terminals.py"
+)
+EVENTFD = _row("eventfd", "nothing; some state is lost", "snapshot/files/special/lost_state.py")
 EPOLL = _row("epoll")
 SIGNALFD = _row("signalfd")
-TIMERFD = _row("timerfd", "a repaired image", "files/timers.py")
-INOTIFY = _row("inotify", "the watched files, or stand-ins", "files/watches.py")
+TIMERFD = _row("timerfd", "a repaired image", "snapshot/files/special/timers.py")
+INOTIFY = _row("inotify", "the watched files, or stand-ins", "snapshot/files/special/watches.py")
 PIDFD = _row("pidfd of a process of the job, or of one that has exited")
 MEMFD = _row("memfd, shared anonymous memory")
 NAMESPACE = _row("namespace of the job")
-TCP = _row("TCP socket", "its address and port", _PORTS, "preflight/socket_findings.py", "network/mptcp.py")
+TCP = _row(
+    "TCP socket",
+    "its address and port",
+    _PORTS,
+    "snapshot/preflight/job/socket_findings.py",
+    "network/mptcp.py",
+)
 UDP = _row("UDP socket", "its address, port and interface", _PORTS, _NODE)
 RAW = _row("raw, ping or packet socket", "its interface", _NODE)
 NETLINK = _row("netlink socket")
@@ -84,7 +100,7 @@ UNIX = _row(
     _PLACES,
     _NODE,
     "unix/findings.py",
-    "unix/collectors.py",
+    "snapshot/unix/datagram_peers.py",
 )
 MEMORY = _row("private anonymous memory, heap, stack")
 HUGE = _row("hugetlb memory", "free huge pages", _NODE)
@@ -112,7 +128,7 @@ NVIDIA = _refused(
     "gpu",
     "NVIDIA device, without `--gpu`",
     "the job uses GPUs",
-    "read docs/gpu.md, then pass `--gpu`, or set `gpu: true` in a policy",
+    "read docs/guides/gpu.md, then pass `--gpu`, or set `gpu: true` in a policy",
 )
 AMD = _refused("gpu-amd", "AMD GPU", *AmdBackend.lacking(Needs.CHECKPOINTS))
 RDMA = _refused(

@@ -12,9 +12,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.snapshot.files.access import wanted
-from cw_snapshot.snapshot.files.place_evidence import Place
+from cw_snapshot.snapshot.files.access import access_modes
 from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord
+from cw_snapshot.snapshot.files.take.required_paths import Place
 
 _TESTS = {os.R_OK: "-r", os.W_OK: "-w", os.X_OK: "-x"}
 _PATHS_A_LINE = 256
@@ -27,12 +27,14 @@ def lines(
     if not owner:
         return
     # An older snapshot names no log; it is the root's output.
-    given = {*metadata.get(wanted.GIVEN, metadata["stdio"].values())}
+    given = {*metadata.get(access_modes.GIVEN, metadata["stdio"].values())}
     ours = {r.path for r in files if r.our_launcher or OLD_COPY.match(r.path)}
-    opens = dict(metadata.get(wanted.KEY, {}))
+    opens = dict(metadata.get(access_modes.KEY, {}))
     for record in files:
         only_runs = record.build_id and record.mode & (stat.S_IROTH | stat.S_IXOTH) == stat.S_IXOTH
-        opens[record.path] = opens.get(record.path, 0) | (os.X_OK if only_runs else wanted.of_record(record))
+        opens[record.path] = opens.get(record.path, 0) | (
+            os.X_OK if only_runs else access_modes.of_record(record)
+        )
     ours |= {p.path for p in places if opens.get(p.path) == os.X_OK and not (p.uid or p.mode & 0o011)}
     for bit, test in _TESTS.items():
         paths = [path for path, bits in opens.items() if bits & bit and path not in given | ours]

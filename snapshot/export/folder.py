@@ -8,24 +8,15 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import mended_images, platform_facts, privileges
 from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.export.pages import PagesImage, add_memory
 from cw_snapshot.snapshot.export.script import CARRIED, LOCK, PlainTree, carried_name, page, script
-from cw_snapshot.snapshot.files.access import remade, wanted
+from cw_snapshot.snapshot.files.access import access_modes, recreated_files
 from cw_snapshot.snapshot.files.records import FileRecord, leading
-from cw_snapshot.snapshot.files.restore import ImageEdit, edit_images
+from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, edit_images
 from cw_snapshot.snapshot.files.sink import FileSink
-from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.pagemap import Runs
-from cw_snapshot.snapshot.kernel_files.held import Kind
-from cw_snapshot.snapshot.kernel_files.restore import for_plain_criu
-from cw_snapshot.snapshot.libraries.restore import origin
-from cw_snapshot.snapshot.libraries.take import KEY
-from cw_snapshot.snapshot.memory import family_images
-from cw_snapshot.snapshot.network import lock as network_lock
-from cw_snapshot.snapshot.output import log_pipe
-from cw_snapshot.snapshot.skeleton import (
+from cw_snapshot.snapshot.image_edits import repairs
+from cw_snapshot.snapshot.image_edits.skeleton import (
     append_to_log,
     come_back_running,
     forget_death_signal,
@@ -33,7 +24,17 @@ from cw_snapshot.snapshot.skeleton import (
     pid_floor,
     used_pids,
 )
-from cw_snapshot.snapshot.unix import collectors
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.kernel_files.open_files import Kind
+from cw_snapshot.snapshot.kernel_files.restore import for_plain_criu
+from cw_snapshot.snapshot.libraries.restore import origin
+from cw_snapshot.snapshot.libraries.take import KEY
+from cw_snapshot.snapshot.memory import family_images
+from cw_snapshot.snapshot.metadata import platform_info, privileges
+from cw_snapshot.snapshot.network import lock as network_lock
+from cw_snapshot.snapshot.output import log_pipe
+from cw_snapshot.snapshot.unix import datagram_peers
 
 
 class NotExportableError(CwError):
@@ -50,7 +51,7 @@ class PlainRestore:
     """The folder of one tree. Call the methods in the order they are defined.
 
     :param folder: new, of mode 0700.
-    :param metadata: what :func:`cw_snapshot.snapshot.describe.metadata` wrote at the take.
+    :param metadata: what :func:`cw_snapshot.snapshot.metadata.describe.metadata` wrote at the take.
     """
 
     def __init__(self, folder: Path, metadata: Mapping[str, Any]) -> None:
@@ -69,7 +70,7 @@ class PlainRestore:
 
         :raises NotExportableError: plain criu would restore a damaged job.
         """
-        if (size := platform_facts.page_size(self._metadata["platform"])) != str(procfs.PAGE_SIZE):
+        if (size := platform_info.page_size(self._metadata["platform"])) != str(procfs.PAGE_SIZE):
             raise NotExportableError(
                 why=f"its pages have {size} bytes", advice="export it on a machine with that page size"
             )
@@ -107,7 +108,7 @@ class PlainRestore:
                 why=f"criu would give the job's background helper with pid {pids[0]} another parent",
                 advice="restore it with `cw-snapshot restore`",
             )
-        if log_pipe.polled(folder, metadata.get(wanted.GIVEN, ())):
+        if log_pipe.polled(folder, metadata.get(access_modes.GIVEN, ())):
             raise NotExportableError(
                 why="the job watches its stdout with epoll, and plain criu would make that a file",
                 advice="restore it with `cw-snapshot restore`",
@@ -120,7 +121,7 @@ class PlainRestore:
         grows = {f.path for f in leading(self._files) if f.writable and f.append}
         edit_images(folder, {f.id: ImageEdit(any_size=True) for f in self._files if f.path in grows})
         self._point_at_old_libraries()
-        mended_images.before_export(folder)
+        repairs.before_export(folder)
         forget_death_signal(folder)
         come_back_running(folder, metadata["stopped_before"])
         pipes = outside_pipes(folder, metadata["stdio"])
@@ -141,8 +142,8 @@ class PlainRestore:
             table,
             owner,
             asked,
-            collectors.paths(folder),
-            remade.folders(folder, owner) if owner else (),
+            datagram_peers.paths(folder),
+            recreated_files.folders(folder, owner) if owner else (),
         )
         _write(folder / "RESTORE.md", page(tree), 0o600)
         _write(folder / "restore.sh", script(tree), 0o700)

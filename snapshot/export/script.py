@@ -11,13 +11,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from cw_snapshot.snapshot import privileges
 from cw_snapshot.snapshot.descriptors import needs
 from cw_snapshot.snapshot.export import access
-from cw_snapshot.snapshot.files import place_evidence
-from cw_snapshot.snapshot.files.place_evidence import Need
 from cw_snapshot.snapshot.files.records import FileRecord, leading
-from cw_snapshot.snapshot.kernel_files import held
+from cw_snapshot.snapshot.files.take import required_paths
+from cw_snapshot.snapshot.files.take.required_paths import Need
+from cw_snapshot.snapshot.kernel_files import open_files
+from cw_snapshot.snapshot.metadata import privileges
 
 _PERMISSIONS = 0o7777
 _PATHS_A_LINE = 256
@@ -201,7 +201,7 @@ class PlainTree:
     title: str
     """Which job, snapshot and node it is."""
     metadata: Mapping[str, Any]
-    """The tree's metadata, as :func:`cw_snapshot.snapshot.describe.metadata` wrote it."""
+    """The tree's metadata, as :func:`cw_snapshot.snapshot.metadata.describe.metadata` wrote it."""
     files: Sequence[FileRecord]
     pipes: Mapping[str, int]
     """Pipes to the outside, and the descriptor that each was."""
@@ -237,7 +237,7 @@ def script(tree: PlainTree) -> bytes:
     return os.fsencode(text)
 
 
-def _owner_lines(files: Sequence[FileRecord], places: Sequence[place_evidence.Place]) -> list[str]:
+def _owner_lines(files: Sequence[FileRecord], places: Sequence[required_paths.Place]) -> list[str]:
     """Many paths a line: a process for each would take a second for a training's libraries."""
     paths: dict[str, list[str]] = {}
     for place in places:
@@ -262,7 +262,7 @@ def _lock_lines(metadata: Mapping[str, Any]) -> Iterator[str]:
 
 def _file_lines(tree: PlainTree) -> list[str]:
     """All checks, then all changes. Every word is quoted."""
-    files, places = leading(tree.files), place_evidence.of_metadata(tree.metadata)
+    files, places = leading(tree.files), required_paths.of_metadata(tree.metadata)
     checks = [shlex.join(["trusted", line]) for line in tree.privileges]
     checks += [shlex.join(["collector", path]) for path in tree.collectors]
     checks += _owner_lines(files, places)
@@ -271,8 +271,8 @@ def _file_lines(tree: PlainTree) -> list[str]:
     checks += [
         f"[ -e {shlex.quote(file.path)} ] || "
         + shlex.join(["fail", f"the job holds {file.path}, which is not here"])
-        for file in held.of_metadata(tree.metadata)
-        if file.kind is held.Kind.NODE
+        for file in open_files.of_metadata(tree.metadata)
+        if file.kind is open_files.Kind.NODE
     ]
     checks += _lock_lines(tree.metadata)
     changes = [
@@ -305,7 +305,7 @@ def page(tree: PlainTree) -> bytes:
     """The text of `RESTORE.md`."""
     files = leading(tree.files)
     written = sorted(f.path for f in files if f.writable and not f.append and not f.carried)
-    places = [place for place in place_evidence.of_metadata(tree.metadata) if place.path != "/"]
+    places = [place for place in required_paths.of_metadata(tree.metadata) if place.path != "/"]
     more = [f"- the folder `{p.path}`;" for p in places if p.need in (Need.FOLDER, Need.ABOVE)]
     more += [f"- the FIFO `{p.path}`;" for p in places if p.need is Need.FIFO]
     more += [f"- `{path}`, which the job writes to, with the size it had;" for path in written]

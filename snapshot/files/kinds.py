@@ -13,8 +13,8 @@ from enum import Enum, auto
 from pathlib import PurePosixPath
 
 from cw_snapshot.snapshot.criu.images import O_ACCMODE
+from cw_snapshot.snapshot.files import databases
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.use import databases
 
 SQLITE_MAGIC = b"SQLite format 3\0"
 HDF5_MAGIC = b"\x89HDF\r\n\x1a\n"

@@ -17,8 +17,9 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.snapshot.gpu.inventory import Gpu, NoInventoryError
-from cw_snapshot.snapshot.kernel import cgroups, procfs, roots
-from cw_snapshot.snapshot.kernel.trusted_paths import hold
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel.access import roots
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
 
 DRIVER = Path("/proc/driver/nvidia/gpus")
 """A folder for each GPU, named by its PCI address."""

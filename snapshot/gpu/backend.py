@@ -17,13 +17,13 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.gpu.inventory import Gpu
 
 if TYPE_CHECKING:  # preflight names what is refused in the words of a backend
-    from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
+    from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
 
 
 class GpuStepFailedError(CwError):
     """The GPU state of the job could not be taken, and the job keeps running: the step "{step}" failed.
 
-    Fix: see the driver's answers; docs/gpu.md says what it can't do.
+    Fix: see the driver's answers; docs/guides/gpu.md says what it can't do.
     """
 
     code = "gpu-step-failed"

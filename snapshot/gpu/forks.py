@@ -14,7 +14,7 @@ from datetime import timedelta
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
-from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts, gather
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts, gather
 
 KEEPS = "CWSNAP_FORK_KEEPS_GPU"
 """The job's setting with which children keep all that they inherit."""
@@ -79,5 +79,5 @@ def fix_for(child: ProcessFacts) -> str:
         return f"start the job without {KEEPS}, or use {_OTHER_WAY}"
     return (
         f"use {_OTHER_WAY}; end a child that only monitors the GPUs; restart a job that an older cw-snapshot "
-        "has started. docs/gpu.md says what else a forked child keeps"
+        "has started. docs/guides/gpu.md says what else a forked child keeps"
     )

@@ -11,8 +11,8 @@ import stat
 from collections.abc import Iterable
 from contextlib import suppress
 
-from cw_snapshot.snapshot.kernel.roots import Root
-from cw_snapshot.snapshot.kernel.trusted_paths import hold, resolve
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold, resolve
 
 FILES, CLASS = "/dev/infiniband", "/sys/class/infiniband_verbs"
 _FILE = re.compile(r"uverbs[0-9]{1,5}")

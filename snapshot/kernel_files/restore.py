@@ -17,11 +17,11 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.roots import Root
+from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.kernel_files import held as held_files
-from cw_snapshot.snapshot.kernel_files.held import OF_TASK, Held, Images, Kind
-from cw_snapshot.snapshot.kernel_files.node import ThisNode
+from cw_snapshot.snapshot.kernel_files import open_files as held_files
+from cw_snapshot.snapshot.kernel_files.local_view import ThisNode
+from cw_snapshot.snapshot.kernel_files.open_files import OF_TASK, Held, Images, Kind
 from cw_snapshot.snapshot.kernel_files.rules import PLAIN_OF_TASK, Act, Decision, decide
 from cw_snapshot.snapshot.native import program
 

@@ -9,9 +9,9 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Protocol
 
-from cw_snapshot.snapshot.kernel_files import groups
-from cw_snapshot.snapshot.kernel_files.groups import Groups
-from cw_snapshot.snapshot.kernel_files.held import OF_TASK, Held, Kind
+from cw_snapshot.snapshot.kernel_files import cgroup_files
+from cw_snapshot.snapshot.kernel_files.cgroup_files import Groups
+from cw_snapshot.snapshot.kernel_files.open_files import OF_TASK, Held, Kind
 
 PLAIN_OF_TASK = re.compile(r"stat|statm|status|schedstat|cgroup|mountinfo|mounts|limits|comm|net/.*")
 _PLAIN = re.compile(
@@ -110,7 +110,7 @@ def decide(held: Held, node: Node, *, trust: bool = False) -> Decision:
 
 def _places(held: Held, node: Node) -> list[str]:
     if held.group:
-        return [*map(str, groups.candidates(held.group, node.groups))]
+        return [*map(str, cgroup_files.candidates(held.group, node.groups))]
     if (match := _OF_CLASS.fullmatch(held.path)) and (device := node.device(match[1], match[2])):
         return [held.path, device + match[3]]
     return [held.path]
@@ -119,7 +119,9 @@ def _places(held: Held, node: Node) -> list[str]:
 def _missing(held: Held, node: Node, places: list[str]) -> Decision:
     if not held.group:
         return Decision(held, Act.REFUSE, text=node.why_missing(places[0]))
-    if not (held.writes or held.pinned) and (text := groups.limit_text(held.group, node.groups, node.read)):
+    if not (held.writes or held.pinned) and (
+        text := cgroup_files.limit_text(held.group, node.groups, node.read)
+    ):
         return Decision(held, Act.CONSTANT, held.group.name, text)
     where = f"there is no {places[0]}" if places else f"cgroup v{held.group.version} is not mounted for it"
     return Decision(held, Act.REFUSE, text=f"it is a file of the job's control group, and {where}")

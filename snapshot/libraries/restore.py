@@ -15,14 +15,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.snapshot.files.changes_format import SET_ID
+from cw_snapshot.snapshot.files.container.changes_format import SET_ID
 from cw_snapshot.snapshot.files.records import OLD_COPIES, OLD_COPY, FileRecord
-from cw_snapshot.snapshot.files.restore import ImageEdit, PourFile, create, edit_images
-from cw_snapshot.snapshot.files.rules import Act, Decision, FilePolicy, decide
-from cw_snapshot.snapshot.files.survey import folder_gone, observe, redirected
-from cw_snapshot.snapshot.kernel.roots import Root
-from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
-from cw_snapshot.snapshot.libraries.choice import is_driver
+from cw_snapshot.snapshot.files.restore.comparison import folder_gone, observe, redirected
+from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, PourFile, create, edit_images
+from cw_snapshot.snapshot.files.restore.rules import Act, Decision, FilePolicy, decide
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+from cw_snapshot.snapshot.libraries.selection import is_driver
 from cw_snapshot.snapshot.libraries.take import KEY
 
 _Version = tuple[str, int, str, int, int]

@@ -16,14 +16,14 @@ from typing import Any
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.build_ids import build_id
-from cw_snapshot.snapshot.files.carried import CarriedBytes
+from cw_snapshot.snapshot.files.contents import CarriedBytes
 from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord, leading
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
 from cw_snapshot.snapshot.kernel.tree import Member
-from cw_snapshot.snapshot.kernel.trusted_paths import hold
-from cw_snapshot.snapshot.libraries.choice import Mapped, choose, is_system
+from cw_snapshot.snapshot.libraries.selection import Mapped, choose, is_system
 
 KEY = "library_copies"
 """In a tree's metadata: the stream of each copy, by the path in the file's records."""

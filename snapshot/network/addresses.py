@@ -55,7 +55,9 @@ class AddressMap:
         return found if found is not None else self._peers.get(address, address)
 
     def source_text(self, endpoint: str) -> str:
-        """A local endpoint ADDRESS:PORT as :func:`cw_snapshot.snapshot.describe.sockets` writes it."""
+        """A local endpoint ADDRESS:PORT as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes
+        it.
+        """
         host, _, port = endpoint.rpartition(":")
         try:
             return f"{self.source(ipaddress.ip_address(host))}:{port}"

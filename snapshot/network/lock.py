@@ -20,10 +20,11 @@ from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.kernel import conntrack, nft, tcp_diag
+from cw_snapshot.snapshot.kernel.net import conntrack, nft, tcp_diag
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.network import listening, moved, routes
+from cw_snapshot.snapshot.network import bound_ports, routes
 from cw_snapshot.snapshot.network.addresses import Address, from_words, plain
+from cw_snapshot.snapshot.network.translation import real_addresses
 
 _TCP, _UDP = 6, 17
 _CLOSE, _LISTEN = 7, 10
@@ -111,7 +112,7 @@ def lock(folder: Path, table: str = "") -> None:
     """
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if (isk := entry.isk).proto == _TCP and not isk.dst_port and (bound := from_words(isk.src_addr)):
-            listening.free(str(plain(bound)), isk.src_port)
+            bound_ports.free(str(plain(bound)), isk.src_port)
     if table:
         hold(table, folder)
         _clear_remains(connections(folder))
@@ -164,11 +165,11 @@ def hold(table: str, folder: Path) -> None:
 
     Tracked redirections stay, because a source needs them if the move is aborted.
 
-    :param folder: its images, before or after :func:`moved.on_the_wire`.
+    :param folder: its images, before or after :func:`real_addresses.on_the_wire`.
     :raises NetworkLockFailedError: nothing changed.
     """
     locked = list(connections(folder))
-    if (dumped := moved.as_dumped(folder)).is_dir():
+    if (dumped := real_addresses.as_dumped(folder)).is_dir():
         locked += connections(dumped)
     ports = "".join(f"{match} drop\n" for match in sorted(set(_open_ports(folder))))
     chain = f"chain ports {{ type filter hook input priority 0\n{ports}}}"

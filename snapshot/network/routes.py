@@ -13,10 +13,12 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.kernel import conntrack, nft, procfs, tcp_diag
-from cw_snapshot.snapshot.network import moved, old_addresses, route_records, route_rules, socket_peers
-from cw_snapshot.snapshot.network.route_holder import Holder
-from cw_snapshot.snapshot.network.route_records import Flow, Record, Redirect
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.net import conntrack, nft, tcp_diag
+from cw_snapshot.snapshot.network import socket_peers
+from cw_snapshot.snapshot.network.translation import old_addresses, real_addresses, route_records, route_rules
+from cw_snapshot.snapshot.network.translation.route_holder import Holder
+from cw_snapshot.snapshot.network.translation.route_records import Flow, Record, Redirect
 
 _log = logging.getLogger(__name__)
 
@@ -76,7 +78,7 @@ class Routes:
         with _locked(folder):
             before = route_records.read(folder)
             stale = [Flow(*each) for each in routes["own"]] + [f.to(old) for f, old, _ in before.fenced]
-            conntrack.forget(moved.ends(flow) for flow in stale if flow.kind == "tcp")
+            conntrack.forget(real_addresses.ends(flow) for flow in stale if flow.kind == "tcp")
             _store(folder, after := switched(before, routes))
             if not after.redirects:
                 self._ended |= {(r.address, r.port) for r in before.redirects if r.kind == "tcp"}
@@ -125,9 +127,11 @@ def switched(record: Record, routes: Mapping[str, Any]) -> Record:
 
 
 def _dialled(wire: Flow) -> Flow:
-    seen = moved.across_nat(wire, incoming=True)
+    seen = real_addresses.across_nat(wire, incoming=True)
     if seen.to(wire.remote) != wire:
-        raise moved.UntraceableConnectionError(flow=wire, why="it changes a port or the local address")
+        raise real_addresses.UntraceableConnectionError(
+            flow=wire, why="it changes a port or the local address"
+        )
     return seen
 
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
 from cw_snapshot.snapshot.kernel.procfs import PROC, descriptors
-from cw_snapshot.snapshot.network.moved import Wire
-from cw_snapshot.snapshot.network.route_records import Flow
+from cw_snapshot.snapshot.network.translation.real_addresses import Wire
+from cw_snapshot.snapshot.network.translation.route_records import Flow
 
 _ESTABLISHED = {"01", "04", "05", "08"}
 """States of /proc/net/tcp with a living other end: established, fin-wait-1 and -2, close-wait."""

@@ -16,7 +16,7 @@ from pathlib import Path
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import FileRecord, absolute, with_facts
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
 
 _REG = 1
 """criu/images/fdinfo.proto, fd_types."""

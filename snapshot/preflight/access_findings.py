@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from cw_snapshot.snapshot.describe import RootFacts
-from cw_snapshot.snapshot.files.access import remade, wanted
+from cw_snapshot.snapshot.files.access import access_modes, recreated_files
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
-from cw_snapshot.snapshot.files.place_evidence import Place
 from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.take.required_paths import Place
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.roots import Root
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.metadata.describe import RootFacts
 
 
 def findings(
@@ -31,9 +31,9 @@ def findings(
         return []
     opens = dict(others)
     for record in files:
-        opens[record.path] = opens.get(record.path, 0) | wanted.of_record(record)
+        opens[record.path] = opens.get(record.path, 0) | access_modes.of_record(record)
     code = NOT_RESTORABLE if access.sandbox else "needs-trust"
     what = "the job holds a file that its owner could not open now, so a restore would be refused"
-    refused = [*access.refusals(opens), *remade.refusals(places, access)]
+    refused = [*access.refusals(opens), *recreated_files.refusals(places, access)]
     told = ((one.record.path, *one.why.split("; ", 1)) for one in refused)
     return [Finding(code, Severity.WARNING, what, f"{path}: {why}", fix) for path, why, fix in told]

@@ -14,27 +14,29 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from cw_snapshot.snapshot import describe, platform_facts
 from cw_snapshot.snapshot.criu.binary import Criu
-from cw_snapshot.snapshot.files import areas, ghosts, place_evidence, place_restore
-from cw_snapshot.snapshot.files import evidence as file_evidence
-from cw_snapshot.snapshot.files.carried import tmpfs_below
-from cw_snapshot.snapshot.files.changes_format import SET_ID
+from cw_snapshot.snapshot.files import databases
+from cw_snapshot.snapshot.files.container import areas
+from cw_snapshot.snapshot.files.container.changes_format import SET_ID
+from cw_snapshot.snapshot.files.contents import tmpfs_below
 from cw_snapshot.snapshot.files.kinds import Kind, kind_of
-from cw_snapshot.snapshot.files.place_evidence import Need, Place
 from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, is_volatile, leading, with_facts
-from cw_snapshot.snapshot.files.rules import Act, FileNow, FilePolicy, decide
-from cw_snapshot.snapshot.files.survey import observe, outputs_of
-from cw_snapshot.snapshot.files.use import databases
-from cw_snapshot.snapshot.files.use.temporary import TemporaryFolders
-from cw_snapshot.snapshot.files.written import ahead, choice
+from cw_snapshot.snapshot.files.restore import missing_paths
+from cw_snapshot.snapshot.files.restore.comparison import observe, outputs_of
+from cw_snapshot.snapshot.files.restore.rules import Act, FileNow, FilePolicy, decide
+from cw_snapshot.snapshot.files.special import ghosts
+from cw_snapshot.snapshot.files.take import copy_selection, large_files, required_paths
+from cw_snapshot.snapshot.files.take import file_capture as file_evidence
+from cw_snapshot.snapshot.files.take.required_paths import Need, Place
+from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolders
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, hold, look
 from cw_snapshot.snapshot.kernel.tree import Tree, root_folder
-from cw_snapshot.snapshot.kernel.trusted_paths import ForeignLinkError, hold, look
+from cw_snapshot.snapshot.metadata import describe, platform_info
 from cw_snapshot.snapshot.preflight import access_findings
-from cw_snapshot.snapshot.runtimes import finding
+from cw_snapshot.snapshot.runtimes import lookup
 
 _IDLE_SQLITE = "database:idle"
 """Its code is `database` too."""
@@ -103,7 +105,7 @@ def findings(
         for place in places
         if place.volatile
         and not place.guessed
-        and (place.entries or place_restore.decide(place, None)[0] is Act.REFUSE)
+        and (place.entries or missing_paths.decide(place, None)[0] is Act.REFUSE)
     ]
     for place in places:
         try:
@@ -179,14 +181,14 @@ def about_deleted(images: Path, root: ContainerRoot) -> list[Finding]:
 
 def about_machine(criu: Criu) -> list[Finding]:
     """Why this command could not restore its own snapshot. Warnings: another node may be able to."""
-    found = platform_facts.differences(platform_facts.facts(criu), criu)
+    found = platform_info.differences(platform_info.facts(criu), criu)
     return [replace(one, severity=Severity.WARNING) for one in found]
 
 
 def foreseen(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> list[Finding]:
     """The :func:`findings` that a take would have, as far as /proc shows them. Nothing is stopped."""
     files, places, locked = list[FileRecord](), list[Place](), set[str]()
-    container, facts = finding.of_pid(tree.root.pid), describe.root_facts(tree.root)
+    container, facts = lookup.of_pid(tree.root.pid), describe.root_facts(tree.root)
     root = ContainerRoot(tree.root.pid, container.upper) if container else root_folder(tree.root.pid)
     for member in tree.living:
         with suppress(procfs.ProcessGoneError, OSError):
@@ -198,12 +200,12 @@ def foreseen(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> list[Finding]
     mappings = {record.path: record for record in files if record.mapped}
     files = [mappings.get(record.path, record) for record in files]
     in_memory = tmpfs_below(root)
-    large = choice.large(files, in_memory, outputs_of(facts.stdio), ahead.budget(carry_size))
-    files = _as_carried(files, choice.small(files, in_memory) + large)
+    large = copy_selection.large(files, in_memory, outputs_of(facts.stdio), large_files.budget(carry_size))
+    files = _as_carried(files, copy_selection.small(files, in_memory) + large)
     files = _as_carried(files, file_evidence.carried_later(files))
     folders = TemporaryFolders(facts.tmpdir, root, facts.began, facts.uid, {})
     places = [*folders.find((r.path for r in files), [member.pid for member in tree.living]), *places]
-    places = place_evidence.read(places, root, facts.began, files)
+    places = required_paths.read(places, root, facts.began, files)
     if isinstance(root, ContainerRoot):
         own = areas.of_container(root)
         files, places = (

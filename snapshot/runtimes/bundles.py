@@ -20,7 +20,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.snapshot.kernel import procfs, trusted_paths
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access import trusted_paths
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 
 UNREADABLE = (OSError, ValueError, KeyError, ProcessGoneError)

@@ -11,9 +11,9 @@ from itertools import takewhile
 
 from cw_snapshot.snapshot.kernel import mounts, procfs
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
-from cw_snapshot.snapshot.runtimes.additions import is_runtimes_mount
 from cw_snapshot.snapshot.runtimes.bundles import program_of
 from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container, Volume
+from cw_snapshot.snapshot.runtimes.injected_files import is_runtimes_mount
 
 _NS_GET_PARENT, _NS_GET_OWNER_UID = 0xB702, 0xB704
 """ioctl_nsfs(2)."""

@@ -10,16 +10,17 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from cw_snapshot.snapshot.kernel import tcp_diag
+from cw_snapshot.snapshot.kernel.net import tcp_diag
+from cw_snapshot.snapshot.kernel.net.tcp_diag import Socket, State
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
-from cw_snapshot.snapshot.kernel.tcp_diag import Socket, State
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.network import lock, moved
+from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.addresses import from_words, plain
-from cw_snapshot.snapshot.network.route_records import Flow
-from cw_snapshot.snapshot.network.spaces import network_at
-from cw_snapshot.snapshot.tcp import unheld
-from cw_snapshot.snapshot.tcp.unheld import Ports, Unheld
+from cw_snapshot.snapshot.network.netns import network_at
+from cw_snapshot.snapshot.network.translation import real_addresses
+from cw_snapshot.snapshot.network.translation.route_records import Flow
+from cw_snapshot.snapshot.tcp import in_transit
+from cw_snapshot.snapshot.tcp.in_transit import Ports, Unheld
 
 _LOOK = timedelta(milliseconds=5)
 _PATIENCE = timedelta(milliseconds=1500)
@@ -78,7 +79,7 @@ class Drain:
         fewest, patience, end = None, 0.0, time.monotonic() + self._limit.total_seconds() / 3
         while left := sum(
             one.local_port in ports and not one.empty and (one.within_node or not self._alone)
-            for one in unheld.find(self._listeners)
+            for one in in_transit.find(self._listeners)
         ):
             if fewest is None or left < fewest:
                 fewest, patience = left, time.monotonic() + _PATIENCE.total_seconds()
@@ -93,7 +94,7 @@ class Drain:
         """
         if not self._table:
             return
-        sockets = unheld.imaged(folder)
+        sockets = in_transit.imaged(folder)
         if self._alone and not sockets:
             return
         listeners = {isk.ino for isk in sockets if isk.state == State.LISTEN}
@@ -101,11 +102,11 @@ class Drain:
             expires = time.monotonic() - self._since > self._limit.total_seconds()
             if not self._alone and (expires or not listeners <= self._listeners):
                 self._hold_back(listeners)  # until the other trees are locked too, they may connect
-            found = unheld.find(listeners)
-            self._receivers = unheld.receiving(sockets)
+            found = in_transit.find(listeners)
+            self._receivers = in_transit.receiving(sockets)
             self.refuse_awaited(found)
             if found:
-                wire = moved.Wire(root_pid)
+                wire = real_addresses.Wire(root_pid)
                 found = [one._replace(remote=_real_remote(wire, one)) for one in found]
         words = {tuple(isk.src_addr) for isk in sockets if isk.dst_port}
         self.facts = {"unheld": found, "addresses": [str(plain(a)) for a in map(from_words, words) if a]}
@@ -115,7 +116,7 @@ class Drain:
 
         :raises ConnectionInTransitError: the tree has the other end of one of these.
         """
-        unheld.refuse(unheld.awaited(ends, self._receivers))
+        in_transit.refuse(in_transit.awaited(ends, self._receivers))
 
     def hand_over(self) -> None:
         """The table has been replaced by another of that name, which is not ours to delete."""
@@ -161,7 +162,7 @@ def refuse_awaited_by(tree: Tree, ends: Collection[Unheld]) -> None:
     if ends:
         held = set(_socket_inodes(tree))
         found = (one for one in tcp_diag.sockets(*tcp_diag.RECEIVING) if one.inode in held)
-        unheld.refuse(unheld.awaited(ends, {(one.local_port, one.remote_port) for one in found}))
+        in_transit.refuse(in_transit.awaited(ends, {(one.local_port, one.remote_port) for one in found}))
 
 
 def _socket_inodes(tree: Tree) -> Iterator[int]:
@@ -174,7 +175,7 @@ def _socket_inodes(tree: Tree) -> Iterator[int]:
                         yield int(target[8:-1])
 
 
-def _real_remote(wire: moved.Wire, one: Unheld) -> str:
-    with suppress(moved.UntraceableConnectionError):  # it may be anybody's
+def _real_remote(wire: real_addresses.Wire, one: Unheld) -> str:
+    with suppress(real_addresses.UntraceableConnectionError):  # it may be anybody's
         return wire.remote(Flow("tcp", one.local, one.local_port, one.remote, one.remote_port))
     return one.remote

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.kernel.tcp_diag import RECEIVING
+from cw_snapshot.snapshot.kernel.net.tcp_diag import RECEIVING
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.addresses import Address, from_words, plain
-from cw_snapshot.snapshot.network.moved import flow_of
-from cw_snapshot.snapshot.tcp import unheld
-from cw_snapshot.snapshot.tcp.unheld import Ports
+from cw_snapshot.snapshot.network.translation.real_addresses import flow_of
+from cw_snapshot.snapshot.tcp import in_transit
+from cw_snapshot.snapshot.tcp.in_transit import Ports
 
 _TCP_HEADER = struct.Struct("!HHIIBBHHH")
 _RST, _HOPS = 0x04, 64
@@ -27,7 +27,7 @@ _RST, _HOPS = 0x04, 64
 def outside(trees: Sequence[Iterable[Mapping[str, Any]]]) -> list[list[Ports]]:
     """For each tree of a job, the connections whose other end is in none of them; pure.
 
-    :param trees: their sockets, as :func:`cw_snapshot.snapshot.describe.sockets` writes them.
+    :param trees: their sockets, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes them.
     """
     flows = [[flow_of(s) for s in sockets if s["kind"] == "tcp" and s["remote"]] for sockets in trees]
     inside = {(flow.remote_port, flow.local_port) for tree in flows for flow in tree}
@@ -40,7 +40,7 @@ def reset(folder: Path, connections: Collection[Ports]) -> Iterator[str]:
 
     :returns: notes on those for which that failed.
     """
-    for isk in unheld.imaged(folder) if connections else ():
+    for isk in in_transit.imaged(folder) if connections else ():
         local, remote = from_words(isk.src_addr), from_words(isk.dst_addr)
         if not (local and remote and isk.state in RECEIVING and (isk.src_port, isk.dst_port) in connections):
             continue

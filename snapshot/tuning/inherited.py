@@ -17,7 +17,7 @@ from typing import Any
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
-from cw_snapshot.snapshot.tuning import policies
+from cw_snapshot.snapshot.tuning import numa_policies
 
 _NO_LOGIN = 0xFFFFFFFF
 _WORD = 64
@@ -106,8 +106,8 @@ def of_process(pid: int) -> Inherited:
     cpus = sum(1 << cpu for cpu in os.sched_getaffinity(pid))
     numa: tuple[int, ...] = ()
     with suppress(OSError):  # the kernel has no NUMA
-        if policy := policies.of_first_mapping(pid):
-            numa = (policy.mode, *policies.mask(policy))
+        if policy := numa_policies.of_first_mapping(pid):
+            numa = (policy.mode, *numa_policies.mask(policy))
     return Inherited(
         oom_score_adj=number("oom_score_adj", 10, PLAIN.oom_score_adj),
         coredump_filter=number("coredump_filter", 16, PLAIN.coredump_filter),

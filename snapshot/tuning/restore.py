@@ -14,16 +14,15 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from cw_snapshot.snapshot import injected
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import injected_calls, procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number, sve_bits
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.kernel.vm_io import Piece
 from cw_snapshot.snapshot.memory.pages import ProcessSink
-from cw_snapshot.snapshot.tuning import allocations, fitting, policies, tcp_options
+from cw_snapshot.snapshot.tuning import allocations, fitting, numa_policies, tcp_options
+from cw_snapshot.snapshot.tuning.capture import IOPRIO_OF_THREAD
 from cw_snapshot.snapshot.tuning.records import Policy, Process, Threads, Tuning
-from cw_snapshot.snapshot.tuning.survey import IOPRIO_OF_THREAD
 
 Write = Callable[[int, Sequence[Piece]], None]
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -68,7 +67,7 @@ class RestoredTuning:
         for policy, piece in _cut(process, pieces):
             parts[policy or usual].append(piece)
         for policy, some in parts.items():
-            with policies.following(_without_oom(policy)) if policy else nullcontext():
+            with numa_policies.following(_without_oom(policy)) if policy else nullcontext():
                 write(pid, some)
 
     def _usual(self, process: Process) -> Policy | None:
@@ -77,7 +76,7 @@ class RestoredTuning:
         if main.policy and main.policy.nodes:
             return main.policy
         nodes = {self._node_of[cpu] for cpu in main.cpus or () if cpu in self._node_of}
-        return Policy(policies.PREFER, tuple(nodes)) if len(nodes) == 1 else None
+        return Policy(numa_policies.PREFER, tuple(nodes)) if len(nodes) == 1 else None
 
     def apply(self, init: int, tree: Tree, limit: timedelta) -> list[str]:
         """Tune a tree that criu has released, and that is still stopped. Returns notes for the user.
@@ -85,7 +84,7 @@ class RestoredTuning:
         :raises InjectedCallFailedError: a thread may have been left changed.
         """
         failed: dict[str, str] = {}
-        calls: list[injected.Call] = []
+        calls: list[injected_calls.Call] = []
         with suppress(OSError, procfs.ProcessGoneError):
             if self._giver and os.sched_getaffinity(init) != self._cpus:  # they have inherited ours
                 for tid in (init, *(tid for m in tree.living for tid in procfs.thread_ids(m.pid))):
@@ -99,7 +98,7 @@ class RestoredTuning:
                     except OSError as error:
                         failed.setdefault(what, f"pid {process.pid}: {error.strerror}")
                 calls += _calls(process, member.pid, tids)
-        if calls and not sve_bits() and (why := injected.run(calls, limit)):
+        if calls and not sve_bits() and (why := injected_calls.run(calls, limit)):
             failed["NUMA policy"] = why
         return [f"the job's {what} could not be restored ({why})" for what, why in failed.items()]
 
@@ -135,9 +134,9 @@ def _cut(process: Process, pieces: Sequence[Piece]) -> Iterator[tuple[Policy | N
 
 def _without_oom(policy: Policy) -> Policy:
     """If a node is full, a page elsewhere is better than the OOM killer."""
-    if policy.mode & policies.MODE_BITS != policies.BIND:
+    if policy.mode & numa_policies.MODE_BITS != numa_policies.BIND:
         return policy
-    return replace(policy, mode=policies.PREFER if len(policy.nodes) == 1 else policies.PREFER_MANY)
+    return replace(policy, mode=numa_policies.PREFER if len(policy.nodes) == 1 else numa_policies.PREFER_MANY)
 
 
 def _changes(
@@ -167,16 +166,16 @@ def _set_io_priority(tid: int, priority: int) -> None:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
-def _calls(process: Process, pid: int, tids: Mapping[int, int]) -> Iterator[injected.Call]:
+def _calls(process: Process, pid: int, tids: Mapping[int, int]) -> Iterator[injected_calls.Call]:
     """Only a thread itself can set a policy."""
 
     def arguments(policy: Policy) -> tuple[int, bytes, int]:
-        words = policies.mask(policy)
+        words = numa_policies.mask(policy)
         return policy.mode, struct.pack(f"={len(words)}Q", *words), 64 * len(words) + 1
 
     for r in process.ranges:
-        yield injected.Call(pid, "mbind", (r.start, r.end - r.start, *arguments(r.policy)))
+        yield injected_calls.Call(pid, "mbind", (r.start, r.end - r.start, *arguments(r.policy)))
     for one in process.threads:
         for tid in filter(None, map(tids.get, one.tids)):
             if one.policy:
-                yield injected.Call(tid, "set_mempolicy", arguments(one.policy))
+                yield injected_calls.Call(tid, "set_mempolicy", arguments(one.policy))

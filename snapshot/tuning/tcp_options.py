@@ -12,7 +12,7 @@ from pathlib import Path
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.network.spaces import network_of
+from cw_snapshot.snapshot.network.netns import network_of
 from cw_snapshot.snapshot.tuning.records import TcpOptions
 
 _TCP_NOTSENT_LOWAT = 25

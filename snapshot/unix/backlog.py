@@ -18,8 +18,8 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.kernel.tree import Member, Tree
-from cw_snapshot.snapshot.network.spaces import network_of
-from cw_snapshot.snapshot.phases import Limits
+from cw_snapshot.snapshot.network.netns import network_of
+from cw_snapshot.snapshot.timing import Limits
 from cw_snapshot.snapshot.unix import diag
 
 _PATIENCE = timedelta(seconds=2.5)

@@ -9,7 +9,7 @@ from collections.abc import Container, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from cw_snapshot.snapshot.kernel import netlink
+from cw_snapshot.snapshot.kernel.net import netlink
 
 ESTABLISHED, LISTEN = 1, 10
 """include/net/tcp_states.h."""

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
-from cw_snapshot.snapshot.network.spaces import network_of
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.network.netns import network_of
 from cw_snapshot.snapshot.unix import diag
 from cw_snapshot.snapshot.unix.borrowed import borrow
 from cw_snapshot.snapshot.unix.diag import UnixSocket

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from cw_snapshot.cli import main
-from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.commit import NodeManifest
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.writer import TreeWriter
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import NodeManifest
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.writer import TreeWriter
 from tests.tree_facts import tree_facts
 
 

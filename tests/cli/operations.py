@@ -11,10 +11,10 @@ from pathlib import Path
 _WAITS = """
 import sys, time
 from pathlib import Path
-from cw_snapshot.coordinator.records.operations import operation
+from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals, interruptible
-from cw_snapshot.coordinator.node.take_errors import TakeAbortedError
+from cw_snapshot.coordinator.node.operations.take_errors import TakeAbortedError
 
 settings = Settings(state_dir=Path(sys.argv[1]))
 with interruptible(), operation(settings, "take", sys.argv[2], {}, nodes=["n1", "n2"]) as op:

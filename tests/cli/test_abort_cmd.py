@@ -9,7 +9,7 @@ from threading import Timer
 
 import pytest
 
-from cw_snapshot.coordinator.records.operations import operation
+from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.settings import Settings
 from tests.cli.conftest import Run
 from tests.cli.operations import running

@@ -16,11 +16,11 @@ import pytest
 
 from cw_snapshot.cli.main import main
 from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.operations import operation
+from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import UsageError
-from cw_snapshot.snapshot.output.room import RESERVE
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.snapshot.output.disk_reserve import RESERVE
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.cli.conftest import Run
 from tests.users import trail
 

@@ -15,10 +15,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.cli import shipped
-from cw_snapshot.cli.completing import complete
-from cw_snapshot.cli.known_names import Kind, known_names
 from cw_snapshot.cli.main import COMMANDS, main
-from cw_snapshot.coordinator.records.operations import operation
+from cw_snapshot.cli.manual.completion import complete
+from cw_snapshot.cli.manual.known_names import Kind, known_names
+from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.settings import Settings
 
 pytestmark = pytest.mark.usefixtures("ended_job", "snapshot")

@@ -6,7 +6,7 @@ import pytest
 
 from cw_snapshot.cli import doctor_cmd
 from cw_snapshot.cli.doctor_cmd import as_finding, exit_code
-from cw_snapshot.coordinator.node.leftovers import Leftover
+from cw_snapshot.coordinator.node.operations.cleanup import Leftover
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.guard import JobHarmedError
@@ -39,7 +39,7 @@ def test_harm_to_one_job_keeps_no_other_from_going_on(run: Run, monkeypatch: pyt
         raise JobHarmedError(evidence=["pid 8 is in repair mode"])
 
     left = [Leftover("one", "folder 1", harmed), Leftover("other", "folder 2", lambda: removed.append("2"))]
-    monkeypatch.setattr("cw_snapshot.snapshot.preflight.machine_checks.all_checks", list)
+    monkeypatch.setattr("cw_snapshot.snapshot.preflight.machine.machine_checks.all_checks", list)
     monkeypatch.setattr(doctor_cmd, "find_leftovers", lambda: left)
     done = run("doctor", "--fix", "--json")
     assert (done.code, removed) == (ExitCode.FAILURES, ["2"])

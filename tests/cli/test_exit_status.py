@@ -8,9 +8,9 @@ from pathlib import Path
 import click
 import pytest
 
-from cw_snapshot.cli.command import Command
+from cw_snapshot.cli.base.command import Command
 from cw_snapshot.cli.main import main
-from cw_snapshot.coordinator.records.jobs import JobRecord
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from tests.cli.conftest import Run
 
 ON_REPOSITORIES = (

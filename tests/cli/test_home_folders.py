@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.cli.conftest import Run
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from cw_snapshot.lab import labs
 from cw_snapshot.lab.labs import Lab
-from cw_snapshot.lab.plan import LabPlan
+from cw_snapshot.lab.topology import LabPlan
 from tests.cli.conftest import Run
 
 

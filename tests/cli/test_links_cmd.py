@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from cw_snapshot.cli import links_cmd
-from cw_snapshot.coordinator.node.links import NicUse, rates
-from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore
+from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse, rates
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from tests.cli.conftest import Run
 from tests.nccl_net_c.conftest import Pair
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.cli import logs_cmd
-from cw_snapshot.coordinator.node.logs import BLOCK, LogBlock, LogGoneError, read_log
-from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore
+from cw_snapshot.coordinator.node.jobs.logs import BLOCK, LogBlock, LogGoneError, read_log
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from tests.cli.conftest import Run
 
 

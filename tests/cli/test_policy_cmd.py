@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.policy.clocks import Now
-from cw_snapshot.coordinator.policy.memory import JobMemory, Memory
+from cw_snapshot.coordinator.policy.jobs.state import JobMemory, Memory
 from cw_snapshot.coordinator.policy.runner import only_runner
-from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore
+from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from cw_snapshot.snapshot.kernel import procfs
 from tests.cli.conftest import Run
 

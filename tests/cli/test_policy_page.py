@@ -8,7 +8,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from cw_snapshot.cli.policy_page import Server
-from cw_snapshot.coordinator.policy.memory import JobMemory
+from cw_snapshot.coordinator.policy.jobs.state import JobMemory
 from cw_snapshot.coordinator.policy.metrics import Metrics
 from cw_snapshot.coordinator.protocol.acceptor import MOST_CLIENTS
 from tests.engine import eventually

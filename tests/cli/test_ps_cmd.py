@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.cli.command import Context
-from cw_snapshot.coordinator.lead import cluster_jobs
+from cw_snapshot.cli.base.command import Context
+from cw_snapshot.coordinator.cluster import jobs
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from tests.cli.conftest import Run
 
 
@@ -71,6 +71,6 @@ def test_a_stopped_job_may_run_again(
         ClusterJob("one", 0, ["n1"], ["train"], "2026-01-01T00:00:00+00:00", stopped=True)
     )
     monkeypatch.setattr(Context, "cluster", lambda _: None)
-    monkeypatch.setattr(cluster_jobs, "trees_of", lambda *_: {0: wire.JobFacts(state=told)})
+    monkeypatch.setattr(jobs, "trees_of", lambda *_: {0: wire.JobFacts(state=told)})
     (found,) = run("ps", "--all", "--json").json["cluster_jobs"]
     assert found["state"] == state_of_job

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.writer import TreeWriter
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.writer import TreeWriter
 from tests.cli.conftest import Run
 
 

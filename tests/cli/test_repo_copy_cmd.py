@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.node.storing import share_memory
+from cw_snapshot.coordinator.node.operations.upload import share_memory
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.storage.commit import Commit
-from cw_snapshot.storage.copying import SnapshotCopier
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoreUnreachableError
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.writer import WriteStats
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.write.copier import SnapshotCopier
+from cw_snapshot.storage.write.writer import WriteStats
 from tests.cli.conftest import Run
 
 

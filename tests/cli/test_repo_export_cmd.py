@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.commit import NodeManifest
-from cw_snapshot.storage.memory import BytesSource
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.writer import TreeWriter
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import NodeManifest
+from cw_snapshot.storage.read.bytes_streams import BytesSource
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.writer import TreeWriter
 from tests.cli.conftest import Run
 from tests.tree_facts import tree_facts
 

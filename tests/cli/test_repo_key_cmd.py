@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.cli import passphrases
-from cw_snapshot.coordinator.node.start import caller_environment
-from cw_snapshot.storage import keys
+from cw_snapshot.cli.base import passphrases
+from cw_snapshot.coordinator.node.jobs.start import caller_environment
+from cw_snapshot.storage.encryption import keys
 from tests.cli.conftest import Run
 
 PLANTED = "Hunter2-Hunter2"

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.commit import Commit
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.writer import TreeWriter
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.writer import TreeWriter
 from tests.cli.conftest import Run
 from tests.storage.storage_doubles import PieceSource, random_pages
 

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.cli.restore_cmd import join_redirect, parse_files, print_decisions, tree_text
-from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.storage.commit import SnapshotRef
-from cw_snapshot.storage.marks import mark_bad
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.bad_marks import mark_bad
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import SnapshotRef
 from tests.cli.conftest import Run
 
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.storage.commit import SnapshotRef
+from cw_snapshot.storage.catalog.bad_marks import mark_bad
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoreUnreachableError
-from cw_snapshot.storage.marks import mark_bad
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.format.commit import SnapshotRef
 from tests.cli.conftest import Run
 
 

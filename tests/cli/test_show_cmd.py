@@ -10,10 +10,10 @@ import pytest
 from cw_snapshot.cli.show_cmd import _print_tree
 from cw_snapshot.coordinator.inspect.tree_document import tree_document
 from cw_snapshot.coordinator.redaction import Redactor
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.commit import NodeManifest
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.writer import TreeWriter
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import NodeManifest
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.writer import TreeWriter
 from tests.cli.conftest import Run
 from tests.tree_facts import tree_facts
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
 from tests.cli.conftest import Run
 from tests.cli.test_help import NAMES
 
@@ -34,7 +34,7 @@ def test_help_completion_and_ps_are_light() -> None:
     in_s3 = ["__complete", "restore", "--repo", "s3://b/p?endpoint=http://127.0.0.1:1", ""]
     helps = ([*name, "--help"] for name in NAMES)
     found = modules_after(*helps, ["--version"], ["ps", "--all"], ["__complete", "show", ""], in_s3)
-    assert "cw_snapshot.cli.known_names" in found
+    assert "cw_snapshot.cli.manual.known_names" in found
     assert not found & {"numpy", "boto3", "botocore", "grpc", "pydantic"}
 
 

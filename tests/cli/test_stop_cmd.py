@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.records.jobs import JobRecord
-from cw_snapshot.coordinator.records.operations import operation
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.settings import Settings
 from tests.cli.conftest import Run
 

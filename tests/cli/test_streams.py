@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.records.jobs import JobRecord
-from cw_snapshot.storage.pins import list_pins
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.storage.catalog.pins import list_pins
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.cli.conftest import Run
 
 
@@ -121,7 +121,7 @@ def test_a_pipe_that_others_made_non_blocking() -> None:
 
     thread = threading.Thread(target=read)
     code = (
-        "import sys; from cw_snapshot.cli.streams import make_streams_safe\n"
+        "import sys; from cw_snapshot.cli.base.streams import make_streams_safe\n"
         "output = make_streams_safe(); print('x' * 1000000 + '\\udcff\\u2026')\n"
         "sys.exit(output.end() is not None)"
     )

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from cw_snapshot.cli.tables import print_table
+from cw_snapshot.cli.base.tables import print_table
 
 HEADS, ROW = ("ID", "COMMAND"), ("20261217T175421Z", "python3 train.py --with many --arguments")
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.cli.base.take_output import print_tree_plan, print_tree_report
 from cw_snapshot.cli.take_cmd import pause_warning
-from cw_snapshot.cli.take_report import print_tree_plan, print_tree_report
-from cw_snapshot.coordinator.node.take_report import Collapsing, TreeReport
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.records.jobs import JobRecord
+from cw_snapshot.coordinator.node.operations.take_report import Collapsing, TreeReport
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.snapshot.cost.collapse import Collapse
 from cw_snapshot.snapshot.cost.predict import ForkSize, JobFacts, Pace, PauseParts, Prediction, Rates, predict
 from tests.cli.conftest import Run

@@ -13,9 +13,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.cli import user_client, user_limits, user_service
+from cw_snapshot.cli import user_service
+from cw_snapshot.cli.base import user_client, user_limits
+from cw_snapshot.cli.base.user_rules import Request, check
 from cw_snapshot.cli.main import main
-from cw_snapshot.cli.user_rules import Request, check
 from cw_snapshot.errors import CwError, ExitCode, LimitError, UsageError
 
 

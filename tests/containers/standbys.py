@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from cw_snapshot.snapshot.files.build_ids import build_id
-from cw_snapshot.snapshot.files.builds import LIBRARIES
+from cw_snapshot.snapshot.files.library_builds import LIBRARIES
 from cw_snapshot.snapshot.native import native_dir
 from tests.containers.runtimes import Box, Runtime
 from tests.engine import COMMAND, COUNTER, Engine, eventually

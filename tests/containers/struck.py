@@ -26,7 +26,7 @@ def be_agent() -> None:
 
 
 def be_attendant(connection: socket.socket) -> None:
-    from cw_snapshot.coordinator.standby import caller
+    from cw_snapshot.coordinator.standby import client
 
     def strike(now: str) -> None:
         if now == moment and FAULT.exists():
@@ -37,10 +37,10 @@ def be_attendant(connection: socket.socket) -> None:
 
     local_socket.die_with(os.getppid(), signal.SIGKILL)
     victim, moment = FAULT.read_text().split() if FAULT.exists() else ("", "")
-    kind, send = moment.partition(":")[0], caller.send
-    caller.send = lambda to, message: (strike(f"send:{message.split()[0]}"), send(to, message))
+    kind, send = moment.partition(":")[0], client.send
+    client.send = lambda to, message: (strike(f"send:{message.split()[0]}"), send(to, message))
     if kind in ("take", "restore"):
-        from cw_snapshot.coordinator.node import restore, take
+        from cw_snapshot.coordinator.node.operations import restore, take
 
         work = take.TakeWork if kind == "take" else restore.RestoreWork
         do = work.do

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.files import areas, changes_take
-from cw_snapshot.snapshot.files.changes_format import LIST
+from cw_snapshot.snapshot.files.container import areas, changes_take
+from cw_snapshot.snapshot.files.container.changes_format import LIST
 from tests.containers.hooks import LIBRARIES, like_nvidia
 from tests.containers.runtimes import Podman
 from tests.containers.standbys import Agent, counts

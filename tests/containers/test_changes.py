@@ -12,17 +12,17 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.files import changes_take
-from cw_snapshot.snapshot.files.carried import CarriedBytes
-from cw_snapshot.snapshot.files.changes_restore import ContainerUnfitError, RestoredChanges
-from cw_snapshot.snapshot.files.changes_take import ChangesNotCarriedError, TakenChanges
+from cw_snapshot.snapshot.files.container import changes_take
+from cw_snapshot.snapshot.files.container.changes_restore import ContainerUnfitError, RestoredChanges
+from cw_snapshot.snapshot.files.container.changes_take import ChangesNotCarriedError, TakenChanges
+from cw_snapshot.snapshot.files.contents import CarriedBytes
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.rules import Act, FilePolicy
-from cw_snapshot.snapshot.files.survey import decide_all
+from cw_snapshot.snapshot.files.restore.comparison import decide_all
+from cw_snapshot.snapshot.files.restore.rules import Act, FilePolicy
 from cw_snapshot.snapshot.findings import refusals
-from cw_snapshot.snapshot.kernel.roots import ContainerRoot
-from cw_snapshot.snapshot.kernel.trusted_paths import ForeignLinkError, look, resolve
-from cw_snapshot.snapshot.runtimes import finding
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, look, resolve
+from cw_snapshot.snapshot.runtimes import lookup
 from tests.containers.runtimes import Box, Bubblewrap, Podman, Runtime
 
 pytestmark = pytest.mark.root
@@ -60,7 +60,7 @@ def sh(box: Box, script: str) -> str:
 
 
 def root_of(box: Box) -> ContainerRoot:
-    return ContainerRoot(box.pid, finding.of_pid(box.pid).upper)
+    return ContainerRoot(box.pid, lookup.of_pid(box.pid).upper)
 
 
 @dataclass

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.runtimes import finding
+from cw_snapshot.snapshot.runtimes import lookup
 from tests.containers.test_entering import WAITS, into, start
 from tests.daemons import ask, collector
 from tests.engine import Engine
@@ -45,7 +45,7 @@ cache[:1]"""
         (folder / "daemon").chmod(0o666)
         assert ask(folder, code) == b"x"
         with server.accept()[0]:
-            engine.ok("take", "--pid", str(finding.job_root(finding.of_pid(old.pid))), "job")
+            engine.ok("take", "--pid", str(lookup.job_root(lookup.of_pid(old.pid))), "job")
     old.remove()
     (folder / "lib/sss/mc/passwd").unlink()
     with collector(folder / "log") as log:
@@ -72,7 +72,7 @@ gone.bind("own/gone"); os.unlink("own/gone")
 os.getuid()"""
     assert ask(folder, code) == 1000
     (folder / "roots/data").unlink()
-    engine.ok("take", "--pid", str(finding.job_root(finding.of_pid(old.pid))), "job")
+    engine.ok("take", "--pid", str(lookup.job_root(lookup.of_pid(old.pid))), "job")
     old.remove()
     new, before = start(runtime, WAITS, volume, user=1000), (folder / "roots").stat().st_mtime_ns
     os.chown(folder / "own", 0, 0)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.runtimes import finding
+from cw_snapshot.snapshot.runtimes import lookup
 from tests.containers.runtimes import Podman
 from tests.containers.test_entering import WAITS, into, start
 from tests.engine import Engine, eventually
@@ -28,7 +28,7 @@ def test_every_kind_comes_back_once_its_locks_are_free(
     command = ["python3", "-B", "/jobs/descriptors.py", "/data", *kinds, "--"]
     old = start(podman, command, f"{data}:/data", user=1000)
     assert eventually("it is ready", old.logs) == "ready\n"
-    engine.ok("take", "--pid", str(finding.job_root(finding.of_pid(old.pid))), "job")
+    engine.ok("take", "--pid", str(lookup.job_root(lookup.of_pid(old.pid))), "job")
     old.remove()
     new = start(podman, WAITS, f"{data}:/data", user=1000)
     with CHANGES["flock"][0](data / "flock") as (_, holder):

@@ -12,13 +12,14 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.snapshot.containers import root_of
-from cw_snapshot.snapshot.kernel import nft, procfs, tree
-from cw_snapshot.snapshot.kernel.rights import of_process
-from cw_snapshot.snapshot.landing import ContainerLanding, PlaceholderUnusableError
-from cw_snapshot.snapshot.network.spaces import network_of
-from cw_snapshot.snapshot.placeholder import Placeholder
-from cw_snapshot.snapshot.runtimes import finding
+from cw_snapshot.snapshot.containers.namespaces import root_of
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.kernel.access.rights import of_process
+from cw_snapshot.snapshot.kernel.net import nft
+from cw_snapshot.snapshot.network.netns import network_of
+from cw_snapshot.snapshot.restore.target import ContainerLanding, PlaceholderUnusableError
+from cw_snapshot.snapshot.runtimes import lookup
 from tests import fake_gpu
 from tests.build import compile_c
 from tests.containers.image import JOBS, OTHER_IMAGE
@@ -49,7 +50,7 @@ def counts(box: Box) -> list[str]:
 
 def taking(box: Box) -> list[str]:
     counts(box)
-    return ["take", "--pid", str(finding.job_root(finding.of_pid(box.pid))), "job"]
+    return ["take", "--pid", str(lookup.job_root(lookup.of_pid(box.pid))), "job"]
 
 
 def into(box: Box) -> list[str]:
@@ -101,7 +102,7 @@ def test_a_job_goes_through_two_new_containers(
         for member in tree.find(root).living:
             assert place(member.pid) == place(box.pid)
             assert all(rights(tid) == rights(box.pid) for tid in procfs.thread_ids(member.pid))
-        assert bool(root_of(root, finding.of_pid(root)).user) == (kind == "bubblewrap")
+        assert bool(root_of(root, lookup.of_pid(root)).user) == (kind == "bubblewrap")
         assert masks(root) == masks(box.pid)
         assert int(rights(init)["CapPrm"], 16).bit_count() == 2
         if not last:

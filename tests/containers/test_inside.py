@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.snapshot.runtimes import finding
+from cw_snapshot.snapshot.runtimes import lookup
 from tests.containers.runtimes import Box, Podman
 from tests.engine import COMMAND, COUNTER, Engine, consecutive, eventually
 from tests.install.roots import run
@@ -20,7 +20,7 @@ FOUR = f"{THREE},SYS_TIME"
 UNCONFINED = ("--security-opt=seccomp=unconfined", "--security-opt=apparmor=unconfined")
 FIND = """
 import json, sys
-from cw_snapshot.snapshot.runtimes.finding import by_name, job_root, of_pid
+from cw_snapshot.snapshot.runtimes.lookup import by_name, job_root, of_pid
 found = [of_pid(job_root(by_name(name))) for name in sys.argv[1:]]
 print(json.dumps([[one.to_json(), (one.upper / "mark").exists()] for one in found]))
 """
@@ -63,7 +63,7 @@ def test_doctor_does_not_blame_the_kernel_for_a_default_container(podman, engine
 
 
 def test_the_root_of_a_user_namespace_is_not_root():
-    check = "from cw_snapshot.snapshot.preflight.machine_checks import check_root; print(check_root().what)"
+    check = "from cw_snapshot.snapshot.preflight.machine.machine_checks import check_root; print(check_root().what)"
     assert "in a user namespace" in run("unshare", "--map-root-user", sys.executable, "-c", check)
 
 
@@ -90,4 +90,4 @@ def test_a_privileged_pod_finds_the_containers_of_its_node(podman, containerd, e
     find = [sys.executable, "-c", FIND, *(box.name for box in boxes)]
     agent = installed(podman, engine, find, FOUR, *UNCONFINED, "--pid=host", "--cgroupns=private")
     assert agent.wait() == 0, agent.logs()
-    assert json.loads(agent.logs()) == [[finding.of_pid(box.pid).to_json(), True] for box in boxes]
+    assert json.loads(agent.logs()) == [[lookup.of_pid(box.pid).to_json(), True] for box in boxes]

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.storage.marks import mark_bad
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.bad_marks import mark_bad
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.containers.standbys import Agent
 from tests.engine import Engine
 from tests.users import Users, trail

@@ -14,14 +14,14 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.snapshot import confinement, containers
+from cw_snapshot.snapshot.containers import confinement, namespaces
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import refusals
-from cw_snapshot.snapshot.kernel import lsm, rights
-from cw_snapshot.snapshot.preflight import machine_checks
-from cw_snapshot.snapshot.preflight.start import rules as start_rules
+from cw_snapshot.snapshot.kernel.access import lsm, rights
+from cw_snapshot.snapshot.preflight.machine import machine_checks
+from cw_snapshot.snapshot.preflight.start import start_checks as start_rules
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
-from cw_snapshot.snapshot.runtimes import finding
+from cw_snapshot.snapshot.runtimes import lookup
 from tests.containers.runtimes import Box, Podman
 from tests.containers.test_entering import WAITS, counts, into, save, start
 from tests.engine import COMMAND, COUNTER, Engine
@@ -72,9 +72,9 @@ def test_a_start_and_doctor_say_it_beforehand(
         (attributes := tmp_path / f"proc/{pid}/attr/apparmor").mkdir(parents=True)
         (attributes / "current").write_text(label)
     monkeypatch.setattr(lsm, "_ROOT", tmp_path)
-    monkeypatch.setattr(containers, "inside", lambda: False)
+    monkeypatch.setattr(namespaces, "inside", lambda: False)
     monkeypatch.setattr(machine_checks, "check_criu", list)
-    begun = StartFacts({}, gpu=False, container=finding.of_pid(box.pid), placeholder=box.pid)
+    begun = StartFacts({}, gpu=False, container=lookup.of_pid(box.pid), placeholder=box.pid)
     for found in (start_rules.findings(begun), machine_checks.all_checks()):
         assert "security-label" in [one.code for one in refusals(found)]
 

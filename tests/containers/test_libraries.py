@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.files.builds import LIBRARIES
-from cw_snapshot.snapshot.files.libraries import RestoredLibraries
+from cw_snapshot.snapshot.files.container.standby_libraries import RestoredLibraries
+from cw_snapshot.snapshot.files.library_builds import LIBRARIES
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.kernel.roots import ContainerRoot
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.native import native_dir
 from tests.containers.hooks import like_nvidia
 from tests.containers.runtimes import Box, Podman

@@ -1,4 +1,4 @@
-"""A user's sandbox in a real Slurm, behind cw-standby. The batch script is that of docs/slurm.md."""
+"""A user's sandbox in a real Slurm, behind cw-standby. The batch script is that of docs/guides/slurm.md."""
 
 from __future__ import annotations
 

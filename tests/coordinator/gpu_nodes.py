@@ -23,31 +23,32 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.lead import failures
-from cw_snapshot.coordinator.lead.agent_links import NodeLinks
-from cw_snapshot.coordinator.lead.conduct import Conductor
-from cw_snapshot.coordinator.node.gpu_take import GpuTakeWork
-from cw_snapshot.coordinator.node.work import Workplace
+from cw_snapshot.coordinator.node.operations.gpu_take import GpuTakeWork
+from cw_snapshot.coordinator.node.operations.participant import Workplace
 from cw_snapshot.coordinator.node.worker import Worker
+from cw_snapshot.coordinator.operations import failures
+from cw_snapshot.coordinator.operations.agent_transport import NodeLinks
+from cw_snapshot.coordinator.operations.phase_driver import Conductor
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import GPU_TAKE, Barrier, Member, Outcome, Phase
-from cw_snapshot.coordinator.protocol.links import Arrived, Ended
-from cw_snapshot.coordinator.protocol.orders import TakeOrder
+from cw_snapshot.coordinator.protocol.node_requests import TakeOrder
+from cw_snapshot.coordinator.protocol.transport import Arrived, Ended
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.frames import Frames
-from cw_snapshot.coordinator.protocol.wire.orders import answer_of
-from cw_snapshot.coordinator.records.jobs import JobStore
+from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
+from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import gpu_restore, gpu_take
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu_take import GpuNodeTake
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.phases import PauseTimes
-from cw_snapshot.snapshot.preflight import rules as preflight
-from cw_snapshot.snapshot.take import NodeTake
+from cw_snapshot.snapshot.preflight.job import job_checks as preflight
+from cw_snapshot.snapshot.restore import gpu_restore
+from cw_snapshot.snapshot.take import gpu_take
+from cw_snapshot.snapshot.take.gpu_take import GpuNodeTake
+from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.timing import PauseTimes
 from tests import fake_gpu
 from tests.engine import eventually
 from tests.fake_gpu import GPU, KIB

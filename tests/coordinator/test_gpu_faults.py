@@ -22,14 +22,14 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import GPU_TAKE, Phase
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.cost import job_facts
+from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu.backend import NoGpu
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.inventory import GpuMemoryGoneError
 from cw_snapshot.snapshot.guard import TreeBusyError
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import NodeTake
 from tests.coordinator.gpu_nodes import GpuNodes, Take, installed, kill_cw_gpu, lives, lost, violations
 from tests.engine import COMMAND, eventually
 from tests.fake_gpu import GPU
@@ -214,7 +214,7 @@ def test_two_takes_of_one_tree(node: GpuNodes) -> None:
         asked = node.journal()
         second = take_of(node, "second")
         with pytest.raises(TreeBusyError):
-            second.preflight(job_facts.read(second.tree))
+            second.preflight(tree_size.read(second.tree))
         with pytest.raises(TreeBusyError):
             second.prepare()
         second.abort()

@@ -16,18 +16,18 @@ import pytest
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import gpu_restore
 from cw_snapshot.snapshot.criu.binary import find_criu
-from cw_snapshot.snapshot.files.rules import Decision, FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import Decision, FilePolicy
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu import cuda as gpu_cuda
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu_restore import GpuNodeRestore, GpuNotRestoredError
-from cw_snapshot.snapshot.gpu_take import GpuNodeTake
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.restore import NodeRestore
+from cw_snapshot.snapshot.restore import gpu_restore
+from cw_snapshot.snapshot.restore.gpu_restore import GpuNodeRestore, GpuNotRestoredError
+from cw_snapshot.snapshot.restore.tree_restore import NodeRestore
+from cw_snapshot.snapshot.take.gpu_take import GpuNodeTake
 from tests import fake_gpu
 from tests.build import compile_c
 from tests.coordinator.gpu_nodes import GpuNodes, installed, kill_cw_gpu, lives, violations

@@ -14,14 +14,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.input_files import DEEPEST, read_cluster_file
-from cw_snapshot.coordinator.yaml_text import YamlError, read_yaml
+from cw_snapshot.coordinator.strict_yaml import YamlError, read_yaml
 
 READ = """
 import sys; from pathlib import Path
-from cw_snapshot.coordinator import opening, settings
+from cw_snapshot.coordinator import open_repository as opening, settings
 from cw_snapshot.coordinator.goodput.inputs import read_inputs
-from cw_snapshot.coordinator.lead.cluster import Cluster
-from cw_snapshot.coordinator.policy.reading import read_policy
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.policy.config.parser import read_policy
 from cw_snapshot.coordinator.protocol.tls import Identity
 from cw_snapshot.errors import CwError
 read = {"settings": lambda path: settings.load_settings({}, {}, path), "policy": read_policy,

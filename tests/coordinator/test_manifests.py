@@ -10,13 +10,13 @@ import pytest
 
 from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.directory import DirectoryBackend
+from cw_snapshot.storage.backends.directory import DirectoryBackend
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import ManifestDamagedError, UnsupportedFormatError
-from cw_snapshot.storage.manifest import ManifestRef
-from cw_snapshot.storage.memory import BytesSource
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.writer import TreeWriter
+from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.read.bytes_streams import BytesSource
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.writer import TreeWriter
 from tests.tree_facts import tree_facts
 
 FILE = asdict(FileRecord(1, "/data", 0, 0, 10, 0o100644))

@@ -13,26 +13,26 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.inspect import remote_facts
+from cw_snapshot.coordinator.inspect import remote_status
 from cw_snapshot.coordinator.policy.keeping import keep
 from cw_snapshot.coordinator.records import operation_records
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
-from cw_snapshot.coordinator.records.job_names import fitted
-from cw_snapshot.coordinator.records.jobs import JobRecord, JobState, JobView, check_identity
-from cw_snapshot.coordinator.records.operation_expiry import Entry, forget_old, newest_of_jobs
-from cw_snapshot.coordinator.records.own_jobs import JobIdTakenError, OwnJobs, keeps_id
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.ids import fitted
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobView, check_identity
+from cw_snapshot.coordinator.records.jobs.user_view import JobIdTakenError, OwnJobs, keeps_id
+from cw_snapshot.coordinator.records.operations.expiry import Entry, forget_old, newest_of_jobs
 from cw_snapshot.coordinator.resume.attempts import OtherOwnersSnapshotsError, newest_good
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.standby import admission
-from cw_snapshot.coordinator.standby.claims import may_claim
+from cw_snapshot.coordinator.standby.job_ids import may_claim
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container
-from cw_snapshot.storage.commit import SnapshotRef
-from cw_snapshot.storage.directory import DirectoryBackend
+from cw_snapshot.storage.backends.directory import DirectoryBackend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.catalog.retention import RetentionPolicy
 from cw_snapshot.storage.errors import SeveralOwnersError, SnapshotNotFoundError
-from cw_snapshot.storage.prune import PruneOptions, prune
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.retention import RetentionPolicy
+from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
 
 UID = pwd.getpwnam("nobody").pw_uid
 USER, PODS, OTHER = f"uid:{UID}", "kubernetes:nobody", f"uid:{pwd.getpwnam('daemon').pw_uid}"
@@ -91,9 +91,9 @@ def test_a_job_resumes_only_from_its_owners_snapshots(repository: Repository) ->
 
 
 def test_the_page_counts_only_the_owners_snapshots(repository: Repository, tmp_path: Path) -> None:
-    own, *_ = commits(repository, USER, *[PODS] * remote_facts.RECENT)
+    own, *_ = commits(repository, USER, *[PODS] * remote_status.RECENT)
     settings = Settings(repository=str(tmp_path / "repository"))
-    ((_, events, _),) = remote_facts.snapshots(settings, {JOB: ""}, {JOB: USER})
+    ((_, events, _),) = remote_status.snapshots(settings, {JOB: ""}, {JOB: USER})
     assert [event.id for event in events] == [own.snapshot]
 
 

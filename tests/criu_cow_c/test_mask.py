@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.memory.vm_flags import write_table
+from cw_snapshot.snapshot.memory.shadows.vm_flags import write_table
 
 pytestmark = pytest.mark.root
 

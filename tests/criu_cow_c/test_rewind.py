@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.memory.journal import Journal
+from cw_snapshot.snapshot.memory.shadows.journal import Journal
 from tests.engine import eventually
 
 EINTR = (1 << 64) - errno.EINTR

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.memory.journal import Fault, Journal, State, Step
+from cw_snapshot.snapshot.memory.shadows.journal import Fault, Journal, State, Step
 from tests.engine import eventually
 
 pytestmark = pytest.mark.root

@@ -10,7 +10,7 @@ from cw_snapshot.coordinator.protocol.deadlines import JobSize, take_limits
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.criu.session import CriuDiedError
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import NodeTake
 
 pid = int(sys.argv[1])
 limits = take_limits(JobSize(2, 0), timedelta(minutes=1), stop=False)

@@ -1,4 +1,6 @@
-"""Installs deploy/kubernetes as docs/kubernetes.md says, and runs its examples with a cheap training."""
+"""Installs deploy/kubernetes as docs/guides/kubernetes.md says, and runs its examples with a cheap
+training.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +61,7 @@ def deploy(cluster: Kubernetes, *components: str) -> None:
     overlay, repository = cluster.folder / "overlay", cluster.folder / "repository"
     if not overlay.exists():
         overlay.mkdir()
-        manual = (images.CHECKOUT / "docs/kubernetes.md").read_text().splitlines()
+        manual = (images.CHECKOUT / "docs/guides/kubernetes.md").read_text().splitlines()
         openssl = next(line for line in manual if line.startswith("$ openssl")).split()[1:]
         subprocess.run(openssl, cwd=overlay, check=True, capture_output=True)
         init = [str(images.CHECKOUT / ".venv/bin/cw-snapshot"), "repo", "init", "--repo", str(repository)]

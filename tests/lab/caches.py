@@ -12,8 +12,8 @@ from pathlib import Path
 from unittest.mock import patch
 
 from cw_snapshot.coordinator.records.operation_records import last_recoverable
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.urls import open_backend
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import Engine, eventually
 from tests.lab.cluster import EXCHANGE, Cluster, Program
 from tests.lab.conftest import MakeLab

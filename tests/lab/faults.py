@@ -36,7 +36,7 @@ from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError, thread_states
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.protocol.links import Arrived
+    from cw_snapshot.coordinator.protocol.transport import Arrived
 
 _AGENT = os.getppid()
 """In a worker: its agent. The spawner, whose fork it is, has run this line."""
@@ -71,7 +71,7 @@ def kill_every(name: str) -> bool:
 
 def strike(victim: str, work: Any) -> bool:
     """Returns whether there was somebody to strike."""
-    from cw_snapshot.lab.plan import MANAGEMENT
+    from cw_snapshot.lab.topology import MANAGEMENT
     from cw_snapshot.snapshot.launch import host_pid
 
     try:
@@ -165,10 +165,10 @@ def _strike_command(victim: str) -> None:
 
 def arrange_command(victim: str, side: str, phase: str) -> None:
     """Have something happen to the coordinator at its moment."""
-    from cw_snapshot.coordinator.lead.agent_links import NodeLinks
-    from cw_snapshot.coordinator.lead.conduct import Conductor
-    from cw_snapshot.coordinator.protocol.links import Answer
-    from cw_snapshot.storage.repository import Repository
+    from cw_snapshot.coordinator.operations.agent_transport import NodeLinks
+    from cw_snapshot.coordinator.operations.phase_driver import Conductor
+    from cw_snapshot.coordinator.protocol.transport import Answer
+    from cw_snapshot.storage.catalog.repository import Repository
 
     struck: list[str] = []
     tell, handle, commit = NodeLinks.tell, Conductor._handle, Repository.commit
@@ -217,7 +217,7 @@ def main(words: Sequence[str]) -> int:
         arrange_command(faults, rest[0], rest[1])
         cli.arguments = lambda: rest[2:]
     elif kind == "local":
-        from cw_snapshot.coordinator.node.take import TakeWork
+        from cw_snapshot.coordinator.node.operations.take import TakeWork
 
         arrange(TakeWork, Path(faults), kind)
         cli.arguments = lambda: rest

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from cw_snapshot.lab import agents, namespaces
-from cw_snapshot.lab.plan import MANAGEMENT
+from cw_snapshot.lab.topology import MANAGEMENT
 from cw_snapshot.snapshot import work_folder
-from cw_snapshot.snapshot.memory import shadows
+from cw_snapshot.snapshot.memory.shadows import keeper
 from tests.engine import Engine, eventually
 from tests.lab.cluster import EXCHANGE, Cluster, is_spawner
 from tests.lab.conftest import MakeLab
@@ -93,7 +93,7 @@ class Faulty(Cluster):
     def left(self) -> list[str]:
         """What operations have left on the nodes; other than processes only when there are none of theirs."""
         here = namespaces.processes(self._namespaces)
-        found = [f"shadow {pid}" for pid in shadows.find_shadows() if pid in here]
+        found = [f"shadow {pid}" for pid in keeper.find_shadows() if pid in here]
         found += [f"{pid} {comm}" for pid, comm in here.items() if comm in ("criu", "cw-guard", "cw-keeper")]
         found += [f"worker {pid}" for pid in here if _is_worker(pid)]
         if found:

@@ -12,22 +12,27 @@ from typing import Any
 import grpc
 import pytest
 
-from cw_snapshot.coordinator.lead.agent_links import NodeLinks
-from cw_snapshot.coordinator.lead.cluster import AgentClient, Cluster, ClusterFileError, NodeUnreachableError
+from cw_snapshot.coordinator.cluster.agents import (
+    AgentClient,
+    Cluster,
+    ClusterFileError,
+    NodeUnreachableError,
+)
 from cw_snapshot.coordinator.node import agent
 from cw_snapshot.coordinator.node.agent import NotCoordinatorError
+from cw_snapshot.coordinator.operations.agent_transport import NodeLinks
 from cw_snapshot.coordinator.protocol import tls
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.links import Answer, Ended
 from cw_snapshot.coordinator.protocol.tls import CertificateError, Identity
+from cw_snapshot.coordinator.protocol.transport import Answer, Ended
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
 from cw_snapshot.errors import CwError
 from cw_snapshot.lab import agents, certificates, labs
 from cw_snapshot.lab.labs import Lab
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.index import ChunkIndex
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.write.broker import LocalBroker
 from tests.engine import eventually
 from tests.lab.conftest import MakeLab
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.lead.cluster import Cluster as Agents
-from cw_snapshot.coordinator.lead.recoverable import sources
+from cw_snapshot.coordinator.cluster.agents import Cluster as Agents
+from cw_snapshot.coordinator.cluster.recoverable import sources
 from cw_snapshot.coordinator.settings import load_settings
 from tests.engine import Engine
 from tests.lab.caches import cache_of, cached_cluster, slow_store, store_away, take_until_recoverable
@@ -27,10 +27,10 @@ ballast, _ = os.urandom(150 << 20), sys.argv.pop(0)
 runpy.run_path(sys.argv[0], run_name="__main__")"""
 _RESTORE = """
 import json, os, sys
-from cw_snapshot.coordinator.lead import agent_site, recoverable, requests, restore, site
-from cw_snapshot.coordinator.records.cluster_records import JobRecords
+from cw_snapshot.coordinator.operations import cluster_executor as agent_site, requests, restore, executor as site; from cw_snapshot.coordinator.cluster import recoverable
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.settings import load_settings
-from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 settings, nodes = load_settings(os.environ, {}), sys.argv[1:]
 agents = agent_site.AgentSite(JobRecords(settings.state_dir), settings, nodes)
 with recoverable.sources(settings, agents.cluster, "train", nodes) as found:

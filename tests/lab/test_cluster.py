@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.records.jobs import tree_store
+from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.coordinator.state import exclusive
 from cw_snapshot.lab import labs, namespaces
 from tests.engine import Engine, eventually

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.lab import namespaces, network
 from tests.build import JOBS
-from tests.coordinator.policy.test_symptoms import build_nvml
+from tests.coordinator.policy.test_health_issues import build_nvml
 from tests.engine import Engine, eventually
 from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.conftest import Losses, MakeLab

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests.coordinator.policy.test_symptoms import build_nvml
+from tests.coordinator.policy.test_health_issues import build_nvml
 from tests.lab.cluster import by_step
 from tests.lab.test_healing import ONE_RANK, Runner
 from tests.lab.test_nccl_torch import JOB, Training, job  # noqa: F401

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab.host_names import hosts
-from cw_snapshot.lab.plan import LabPlan
+from cw_snapshot.lab.topology import LabPlan
 from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
 

@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.lead import leases
-from cw_snapshot.coordinator.lead.cluster import SCHEMA
-from cw_snapshot.coordinator.lead.cluster import Cluster as Agents
-from cw_snapshot.coordinator.lead.witnesses import NoMajorityError, panel_of
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
-from cw_snapshot.coordinator.records.jobs import JobState, JobView, tree_store
+from cw_snapshot.coordinator.cluster import leases
+from cw_snapshot.coordinator.cluster.agents import SCHEMA
+from cw_snapshot.coordinator.cluster.agents import Cluster as Agents
+from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, panel_of
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, tree_store
 from cw_snapshot.coordinator.state import exclusive
 from cw_snapshot.errors import CwError
 from cw_snapshot.lab import agents, namespaces

@@ -16,7 +16,7 @@ from benchmarks.net_faults import Fault, Faults, Kind
 from cw_snapshot.lab import namespaces, network
 from cw_snapshot.lab.labs import Lab
 from cw_snapshot.snapshot.native import net_plugin
-from cw_snapshot.snapshot.network import plugin_control as net_control
+from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
 from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
 

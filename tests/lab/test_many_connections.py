@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.lead.agent_site import AgentSite
-from cw_snapshot.coordinator.lead.site import Quiet
+from cw_snapshot.coordinator.operations.cluster_executor import AgentSite
+from cw_snapshot.coordinator.operations.executor import Quiet
 from cw_snapshot.coordinator.settings import load_settings
 from tests.engine import eventually
 from tests.lab.cluster import Cluster

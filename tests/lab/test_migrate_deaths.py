@@ -87,7 +87,7 @@ def random_deaths(moves, count, among, seed):
     dice, went = random.Random(seed), Counter()  # noqa: S311
     while went.total() < count:
         role, victim = dice.choice(among)
-        # A criu that dies inside a dump may take the job with it (docs/limits.md).
+        # A criu that dies inside a dump may take the job with it (docs/reference/limits.md).
         exact = role == "command" or (role, victim) == ("source", "every=criu")
         side = dice.choice(["before", "after"]) if exact else f"in={dice.expovariate(40):.4f}"
         outcome = moves.row(role, victim, side, dice.choice(MOVE).value)

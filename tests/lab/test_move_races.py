@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.records.cluster_records import ClusterJobs, OpenMove
-from cw_snapshot.coordinator.records.jobs import tree_store
-from cw_snapshot.coordinator.records.ledger import FOOTPRINT
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobs, OpenMove
+from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT
+from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.coordinator.state import make_private, write_json
-from cw_snapshot.snapshot.move.parked import Parked
+from cw_snapshot.snapshot.migration.paused_tree import Parked
 from tests.engine import eventually
 from tests.lab.cluster import Cluster
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.lead.cluster import Cluster
+from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.lead.cluster import Cluster, NodeUnreachableError
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers import NodeState, scheduler_of
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.lab import agents, labs, namespaces

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from cw_snapshot.coordinator.lead.flow_check import check_flows
+from cw_snapshot.coordinator.diagnostics.restored_flows import check_flows
 from cw_snapshot.lab import namespaces
 from cw_snapshot.snapshot.findings import Severity
 from tests.engine import COMMAND, Engine

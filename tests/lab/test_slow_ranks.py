@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.lead import cluster as agents
-from cw_snapshot.coordinator.lead.stragglers import Watch
-from cw_snapshot.coordinator.records.cluster_records import ClusterJobs
+from cw_snapshot.coordinator.cluster import agents
+from cw_snapshot.coordinator.diagnostics.stragglers import Watch
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobs
 from cw_snapshot.lab import namespaces, network
 from cw_snapshot.lab.labs import Lab
 from cw_snapshot.snapshot.native import profiler_plugin

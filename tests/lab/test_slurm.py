@@ -1,4 +1,6 @@
-"""Jobs in a real Slurm: they end with their allocation, and go on in the next one. docs/slurm.md is true."""
+"""Jobs in a real Slurm: they end with their allocation, and go on in the next one. docs/guides/slurm.md is
+true.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ DIE = Path(__file__).parent.parent / "die.py"
 PAGE = Path(__file__).parents[2] / "docs" / "slurm.md"
 NOTICE = "--signal=B:USR1@120"
 SEVERAL = next(re.finditer(r"--nodes .*\)\"", PAGE.read_text()))[0]
-"""What docs/slurm.md adds for several nodes."""
+"""What docs/guides/slurm.md adds for several nodes."""
 JOB = """
 import itertools, os, signal, sys, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -57,7 +59,7 @@ def make_slurm(engine: Engine) -> Iterator[MakeSlurm]:
 
 
 def documented(notice: str, options: str, command: str) -> str:
-    """The batch script of docs/slurm.md, with another command, another notice, and more options."""
+    """The batch script of docs/guides/slurm.md, with another command, another notice, and more options."""
     found = re.search(r"```bash\n(#!/bin/bash\n.*?)```", PAGE.read_text(), re.DOTALL)
     assert found
     script, replaced = re.subn(r"torchrun .*", command, found[1])

@@ -1,4 +1,4 @@
-"""A batch job of a real Slurm gets spares, and outlasts the loss of its nodes (docs/spares.md)."""
+"""A batch job of a real Slurm gets spares, and outlasts the loss of its nodes (docs/guides/failures.md)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from datetime import timedelta
 
 import pytest
 
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers import NodeState, NoSparesError, scheduler_of
 from cw_snapshot.coordinator.schedulers.slurm import AllocationNotOwnedError
 from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError

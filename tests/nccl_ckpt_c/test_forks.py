@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from cw_snapshot.snapshot.gpu.forks import KEEPS
-from cw_snapshot.snapshot.network.nccl_control import NcclRanks
+from cw_snapshot.snapshot.network.nccl.control import NcclRanks
 from tests import fake_gpu
 from tests.fake_gpu import HOST_MEMORY, HOST_MEMORY_AT
 from tests.nccl_ckpt_c.conftest import Rank, Start, each, join, take

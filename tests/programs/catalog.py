@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Program:
-    """One test, and one row of docs/programs.md."""
+    """One test, and one row of docs/reference/programs.md."""
 
     name: str
     job: str

@@ -1,4 +1,4 @@
-"""The table of docs/programs.md."""
+"""The table of docs/reference/programs.md."""
 
 from __future__ import annotations
 

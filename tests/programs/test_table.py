@@ -1,4 +1,4 @@
-"""docs/programs.md claims no more and no less than what is tested."""
+"""docs/reference/programs.md claims no more and no less than what is tested."""
 
 from pathlib import Path
 

@@ -28,7 +28,7 @@ from cw_snapshot.snapshot.native import native_dir
 _FOR_DEVELOPERS = ("cw_snapshot.coordinator.policy.schema",)
 _INTERNAL = {"from_json", "in_cluster", "local", "log_begin", "node_facts", "node_times", "paused_at"}
 _INTERNAL |= {"phase_ends", "warn"}
-"""Members of public classes that docs/python.md does not promise."""
+"""Members of public classes that docs/reference/python.md does not promise."""
 
 
 def parameter_facts(parameter: click.Parameter, names: list[str]) -> Iterator[str]:

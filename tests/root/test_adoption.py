@@ -15,15 +15,15 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.lead.requests import RestoreRequest
-from cw_snapshot.coordinator.lead.restore import restore
-from cw_snapshot.coordinator.lead.site import Quiet
-from cw_snapshot.coordinator.lead.this_machine import ThisMachine
+from cw_snapshot.coordinator.operations.executor import Quiet
+from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.memory import windows
-from cw_snapshot.snapshot.memory.staging import Staging
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.snapshot.memory.staging import mappings
+from cw_snapshot.snapshot.memory.staging.page_staging import Staging
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
@@ -125,11 +125,11 @@ def test_a_restore_adopts_families_if_criu_has_room(
     ask(engine, root, signal.SIGUSR1)
     before = look(engine, root)
     engine.take("job", "--stop")
-    stagings, attach, around = [], Staging.attach, windows.around
+    stagings, attach, around = [], Staging.attach, mappings.around
     monkeypatch.setattr(Staging, "attach", lambda self, criu: (stagings.append(self), attach(self, criu)))
     if not room:
-        too_large = windows.Window(0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, 0, 0, 1 << 60)
-        monkeypatch.setattr(windows, "around", lambda *words: [*around(*words), too_large])
+        too_large = mappings.Window(0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, 0, 0, 1 << 60)
+        monkeypatch.setattr(mappings, "around", lambda *words: [*around(*words), too_large])
     repository = Repository.open(engine.repository)
     here = ThisMachine(engine.store, load_settings(engine.environment, {}))
     restore(RestoreRequest(repository.find("latest:job")), here, repository, Quiet())

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import cw_snapshot as cw
-from cw_snapshot.cli.known_names import Kind, known_names
+from cw_snapshot.cli.manual.known_names import Kind, known_names
 from cw_snapshot.coordinator.records.operation_records import by_age, read_record
 from tests.engine import Engine
 

@@ -10,7 +10,7 @@ import pytest
 from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.build_ids import build_id
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.elf import damaged
 from tests.engine import Engine, eventually
 

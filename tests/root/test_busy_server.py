@@ -9,8 +9,8 @@ import time
 
 import pytest
 
-from cw_snapshot.coordinator.lead.retry import ATTEMPTS
-from cw_snapshot.snapshot.kernel import nft
+from cw_snapshot.coordinator.operations.retry import ATTEMPTS
+from cw_snapshot.snapshot.kernel.net import nft
 from cw_snapshot.snapshot.network import lock
 from tests.calls import PROGRAM, RATE, Calls
 from tests.engine import Engine, eventually

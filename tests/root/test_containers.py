@@ -12,14 +12,14 @@ from unittest.mock import patch
 
 import pytest
 
-from cw_snapshot.coordinator.records.jobs import JobState
-from cw_snapshot.snapshot import containers
+from cw_snapshot.coordinator.records.jobs.local import JobState
+from cw_snapshot.snapshot.containers import namespaces
 from cw_snapshot.snapshot.criu.binary import find_criu
-from cw_snapshot.snapshot.entering import entrance
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.native import plugin_path
-from cw_snapshot.snapshot.preflight import surroundings
-from cw_snapshot.snapshot.preflight.rules import PreflightRefusedError
+from cw_snapshot.snapshot.preflight.job import isolation_findings
+from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
+from cw_snapshot.snapshot.take.held_namespaces import entrance
 from tests.engine import COMMAND, COUNTER, Done, Engine, consecutive, eventually
 
 pytestmark = pytest.mark.root
@@ -116,7 +116,7 @@ def sleeper(engine: Engine, around: Sequence[str], script: str = "setsid sleep 6
 
 
 def codes(pid: int) -> list[str]:
-    return [finding.code for finding in surroundings.findings(tree.find(pid))]
+    return [finding.code for finding in isolation_findings.findings(tree.find(pid))]
 
 
 def failures(done: Done) -> list[str]:
@@ -174,7 +174,7 @@ def test_a_container_s_job_comes_back_in_a_container_only(engine: Engine) -> Non
     assert taken.code == 0, taken.err
     here = engine.run("restore", "latest:job", "--plan")
     # The tests themselves may run in a container.
-    expected = (0, False) if containers.inside() else (3, True)
+    expected = (0, False) if namespaces.inside() else (3, True)
     assert (here.code, "ran in a container" in here.err) == expected, here.err
     again = [*with_own_root(engine), "sh", "-c", '"$0" restore latest:job && exec sleep 600', str(COMMAND)]
     second = engine.other_process(again, env=engine.environment)

@@ -1,4 +1,4 @@
-"""What docs/what-a-job-notices.md says of start times and CPU time is true."""
+"""What docs/reference/what-a-job-notices.md says of start times and CPU time is true."""
 
 from __future__ import annotations
 

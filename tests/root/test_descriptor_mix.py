@@ -16,9 +16,9 @@ from random import Random as Dice
 
 import pytest
 
-from cw_snapshot.coordinator.node.take_errors import obstacles
+from cw_snapshot.coordinator.node.operations.take_errors import obstacles
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.network.spaces import network_of
+from cw_snapshot.snapshot.network.netns import network_of
 from tests import surroundings
 from tests.engine import Engine, eventually
 from tests.jobs import descriptors as job

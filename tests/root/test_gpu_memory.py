@@ -13,10 +13,10 @@ import pytest
 
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.snapshot.criu.binary import find_criu
-from cw_snapshot.snapshot.gpu_take import GpuNodeTake
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
-from cw_snapshot.snapshot.take import NodeTake
+from cw_snapshot.snapshot.take.gpu_take import GpuNodeTake
+from cw_snapshot.snapshot.take.tree_take import NodeTake
 from tests import fake_gpu
 from tests.engine import Engine, eventually, shadows_of
 

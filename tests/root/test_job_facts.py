@@ -11,7 +11,7 @@ from unittest.mock import ANY
 
 import pytest
 
-from cw_snapshot.snapshot.cost import job_facts
+from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.cost.predict import JobFacts, Pace, Rates, predict
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, supported_categories
@@ -46,7 +46,7 @@ def facts() -> Iterator[Facts]:
         running.append(process)
         assert process.stdout is not None
         assert process.stdout.readline().startswith("ready")
-        return job_facts.read(tree.find(process.pid))
+        return tree_size.read(tree.find(process.pid))
 
     try:
         yield look
@@ -140,9 +140,9 @@ def test_reserved_memory_counts_where_there_are_no_scans(monkeypatch: pytest.Mon
     memory = mmap.mmap(-1, RESERVED, flags, 0)
     try:
         me = tree.find(os.getpid())
-        assert job_facts.read(me).reserved_bytes == (0 if supported_categories() else ANY)
-        monkeypatch.setattr(job_facts, "supported_categories", lambda: 0)
-        found = job_facts.read(me)
+        assert tree_size.read(me).reserved_bytes == (0 if supported_categories() else ANY)
+        monkeypatch.setattr(tree_size, "supported_categories", lambda: 0)
+        found = tree_size.read(me)
         assert found.reserved_bytes >= RESERVED
         assert predict(found, Pace(), Rates(1e8, "test")).parts.reserved > 0.1
     finally:
@@ -155,4 +155,4 @@ def test_how_busy_it_is(facts: Facts) -> None:
     assert facts("sh", "-c", "echo ready; exec sleep 60").busy < 0.2
     loop = facts("sh", "-c", "echo ready; while :; do :; done").forks[0].pid
     # Others may take its processor away during one look, but not during every one.
-    eventually("a loop is busy", lambda: job_facts.read(tree.find(loop)).busy > 0.3 / cores)
+    eventually("a loop is busy", lambda: tree_size.read(tree.find(loop)).busy > 0.3 / cores)

@@ -10,8 +10,8 @@ from contextlib import suppress
 
 import pytest
 
-from cw_snapshot.coordinator.node import leftovers
-from cw_snapshot.coordinator.node.leftovers import find_leftovers
+from cw_snapshot.coordinator.node.operations import cleanup
+from cw_snapshot.coordinator.node.operations.cleanup import find_leftovers
 from cw_snapshot.snapshot import work_folder
 from cw_snapshot.snapshot.work_folder import WorkFolder
 from tests.engine import Engine, eventually, states
@@ -40,7 +40,7 @@ def named(engine: Engine, *words: str) -> int:
 def only_ours(monkeypatch: pytest.MonkeyPatch) -> None:
     """Takes of others on this machine are not looked at."""
     ours = lambda: [path for path in work_folder.folders_in_use() if path.name.endswith(OURS)]  # noqa: E731
-    monkeypatch.setattr(leftovers, "folders_in_use", ours)
+    monkeypatch.setattr(cleanup, "folders_in_use", ours)
 
 
 def evidence() -> set[str]:
@@ -57,7 +57,7 @@ def test_a_process_with_the_name_of_a_shadow(engine: Engine) -> None:
 
 
 def test_a_table_belongs_to_the_operation_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leftovers, "_criu_tables", lambda: ["CRIU-1"])
+    monkeypatch.setattr(cleanup, "_criu_tables", lambda: ["CRIU-1"])
     work = WorkFolder(OURS)
     try:
         assert "inet CRIU-1" not in evidence()

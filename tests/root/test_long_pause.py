@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.coordinator.node.take_errors import SnapshotLostError
-from cw_snapshot.snapshot.take import NodeTake
+from cw_snapshot.coordinator.node.operations.take_errors import SnapshotLostError
+from cw_snapshot.snapshot.take.tree_take import NodeTake
 from tests.engine import Engine
 from tests.take_here import take_here
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.node.take_errors import SnapshotLostError
-from cw_snapshot.coordinator.priority import yield_to_job
-from cw_snapshot.snapshot.memory.watch import MemoryWatch
+from cw_snapshot.coordinator.node.operations.take_errors import SnapshotLostError
+from cw_snapshot.coordinator.thread_priority import yield_to_job
+from cw_snapshot.snapshot.memory.shadows.memory_watch import MemoryWatch
 from tests.engine import Engine, alive, eventually, shadows_of
 from tests.groups import control_group, inside, limit_memory, memory_used, oom_kills
 from tests.take_here import after, take_here

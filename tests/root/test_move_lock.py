@@ -15,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.guard import Guard, put_right
-from cw_snapshot.snapshot.kernel import nft
-from cw_snapshot.snapshot.network import lock, old_addresses, socket_peers
+from cw_snapshot.snapshot.kernel.net import nft
+from cw_snapshot.snapshot.network import lock, socket_peers
+from cw_snapshot.snapshot.network.translation import old_addresses
 from cw_snapshot.snapshot.work_folder import WorkFolder
 from tests.mover import on
 

@@ -20,12 +20,12 @@ from cw_snapshot.coordinator.state import read_json, write_json
 from cw_snapshot.snapshot import launch
 from cw_snapshot.snapshot.guard import TreeBusyError
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.move.arrival import check
-from cw_snapshot.snapshot.move.bystander import Bystander
-from cw_snapshot.snapshot.move.departure import CopyLostError
-from cw_snapshot.snapshot.move.parked import Parked
+from cw_snapshot.snapshot.migration.paused_peer import Bystander
+from cw_snapshot.snapshot.migration.paused_tree import Parked
+from cw_snapshot.snapshot.migration.source import CopyLostError
+from cw_snapshot.snapshot.migration.target import check
 from cw_snapshot.snapshot.network.addresses import AddressMap
-from cw_snapshot.snapshot.restore import RestoreRefusedError
+from cw_snapshot.snapshot.restore.tree_restore import RestoreRefusedError
 from tests.criu_variants import Variant, criu_of
 from tests.engine import alive, eventually
 from tests.mover import LIMITS, Job, Move, on

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks import net_chaos
 from cw_snapshot.snapshot.native import net_plugin
-from cw_snapshot.snapshot.network import plugin_control as net_control
+from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
 from tests.engine import Engine, eventually
 
 pytestmark = pytest.mark.root

@@ -1,4 +1,4 @@
-"""What a job can notice of a take and a restore: docs/what-a-job-notices.md is true."""
+"""What a job can notice of a take and a restore: docs/reference/what-a-job-notices.md is true."""
 
 from __future__ import annotations
 

@@ -19,18 +19,18 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.lead.reports import TakeReport
-from cw_snapshot.coordinator.lead.requests import TakeRequest
-from cw_snapshot.coordinator.lead.site import Quiet
-from cw_snapshot.coordinator.lead.take import take
-from cw_snapshot.coordinator.lead.this_machine import ThisMachine
-from cw_snapshot.coordinator.node.take_errors import PauseTooLongError, ShadowsDoNotFitError
+from cw_snapshot.coordinator.node.operations.take_errors import PauseTooLongError, ShadowsDoNotFitError
+from cw_snapshot.coordinator.operations.executor import Quiet
+from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.requests import TakeRequest
+from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.kernel import cgroups, tree
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup, PidsGroup
 from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
-from cw_snapshot.snapshot.preflight.shadow_budget import GROWN
-from cw_snapshot.snapshot.take import NodeTake
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.snapshot.preflight.job.shadow_budget import GROWN
+from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import Engine, alive, eventually, shadows_of
 from tests.groups import control_group, inside, limit_memory, memory_used, oom_kills, with_oom_group
 from tests.root.test_gpu_memory import GPU_MIB, anonymous_mib, gpu_job  # noqa: F401

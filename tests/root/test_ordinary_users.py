@@ -16,10 +16,10 @@ from cw_snapshot.coordinator.protocol.deadlines import JobSize, take_limits
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot import launch, work_folder
 from cw_snapshot.snapshot.criu.binary import find_criu
-from cw_snapshot.snapshot.files import linked as linked_files
+from cw_snapshot.snapshot.files.special import deleted_links as linked_files
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import NodeTake
 from tests.engine import COMMAND, Done, Engine, alive, eventually
 
 pytestmark = pytest.mark.root

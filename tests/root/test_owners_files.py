@@ -12,16 +12,16 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.lead.requests import RestoreRequest
-from cw_snapshot.coordinator.lead.restore import restore
-from cw_snapshot.coordinator.lead.site import Quiet
-from cw_snapshot.coordinator.lead.this_machine import ThisMachine
+from cw_snapshot.coordinator.operations.executor import Quiet
+from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot import launch
-from cw_snapshot.snapshot.files.access import wanted
-from cw_snapshot.snapshot.files.rules import FilePolicy
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.snapshot.files.access import access_modes
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import COMMAND, COUNTER, Engine, eventually
 from tests.users import PYTHON
 
@@ -99,7 +99,7 @@ def test_what_another_user_has_closed(engine: Engine, team: Path, monkeypatch: p
 
     # As for a snapshot of an earlier release, whose metadata has only the regular files.
     with monkeypatch.context() as patch:
-        patch.setattr(wanted, "KEY", "absent")
+        patch.setattr(access_modes, "KEY", "absent")
         shell("daemon", team, "chmod 666 team.log data mapped; chmod 777 sub drop")
         assert f"{team}/fifo: uid 65534 may not open it" in refusal(engine)
         assert not (team / "drop/own").exists()

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import COUNTER, Engine, consecutive, eventually, warnings_in
 
 pytestmark = pytest.mark.root
@@ -23,7 +23,7 @@ DIE = Path(__file__).parent.parent / "die.py"
 RUNNER = """
 import sys
 from cw_snapshot.cli import main
-from cw_snapshot.coordinator.policy import work
+from cw_snapshot.coordinator.policy import tasks as work
 die, victim, moment, *words = sys.argv[1:]
 if victim:
     work.OURS = (sys.executable, die, victim, moment)

@@ -11,18 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.lead.requests import RestoreRequest, TakeRequest
-from cw_snapshot.coordinator.lead.restore import restore
-from cw_snapshot.coordinator.lead.site import Quiet
-from cw_snapshot.coordinator.lead.take import take
-from cw_snapshot.coordinator.lead.this_machine import ThisMachine
-from cw_snapshot.coordinator.node.start import StartRequest, caller_environment, start_job
-from cw_snapshot.coordinator.node.take_errors import TakeAbortedError
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
-from cw_snapshot.coordinator.records.jobs import JobRecord
+from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment, start_job
+from cw_snapshot.coordinator.node.operations.take_errors import TakeAbortedError
+from cw_snapshot.coordinator.operations.executor import Quiet
+from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
+from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.operations.take import take
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import COMMAND, COUNTER, Engine, eventually
 
 pytestmark = pytest.mark.root

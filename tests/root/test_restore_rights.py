@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.lead.requests import RestoreRequest
-from cw_snapshot.coordinator.lead.restore import restore
-from cw_snapshot.coordinator.lead.site import Quiet
-from cw_snapshot.coordinator.lead.this_machine import ThisMachine
+from cw_snapshot.coordinator.operations.executor import Quiet
+from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot import launch as launching
-from cw_snapshot.snapshot import restore as node_restore
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.snapshot.restore import tree_restore as node_restore
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import COUNTER, Engine, eventually
 
 pytestmark = pytest.mark.root

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.memory.journal import Fault, Step
+from cw_snapshot.snapshot.memory.shadows.journal import Fault, Step
 from tests.engine import Engine
 from tests.root.test_regions import assert_whole
 from tests.take_here import take_here

@@ -15,15 +15,15 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.lead.requests import RestoreRequest
-from cw_snapshot.coordinator.lead.restore import restore
-from cw_snapshot.coordinator.lead.site import Quiet
-from cw_snapshot.coordinator.lead.this_machine import ThisMachine
+from cw_snapshot.coordinator.operations.executor import Quiet
+from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.session import CriuSession
-from cw_snapshot.snapshot.move.parked import Parked
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.snapshot.migration.paused_tree import Parked
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.criu_variants import Variant, criu_of
 from tests.daemons import ask, collector, command
 from tests.engine import Engine, eventually

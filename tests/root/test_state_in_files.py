@@ -1,4 +1,4 @@
-"""Checkpoints, logs, databases and temporary files: docs/files.md is true."""
+"""Checkpoints, logs, databases and temporary files: docs/guides/files.md is true."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.tree import StopTimeoutError
-from cw_snapshot.snapshot.take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import NodeTake
 from tests.engine import COUNTER, Engine, alive, eventually, shadows_of, states
 from tests.take_here import after, take_here
 

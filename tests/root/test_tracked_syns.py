@@ -12,7 +12,7 @@ pytestmark = pytest.mark.root
 PROGRAM = """
 import socket, subprocess
 from pathlib import Path
-from cw_snapshot.snapshot.kernel import conntrack, nft, tcp_diag
+from cw_snapshot.snapshot.kernel.net import conntrack, nft, tcp_diag
 subprocess.run(['ip', 'link', 'set', 'lo', 'up'], check=True)
 nft.apply('''table ip test {
 chain dial { type nat hook output priority -100 ; tcp dport 2 dnat to 127.0.0.3 ; }

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.move.arrival import check
+from cw_snapshot.snapshot.migration.target import check
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.tuning import tcp_options
 from cw_snapshot.snapshot.tuning.records import TcpOptions

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.lead.requests import RestoreRequest
-from cw_snapshot.coordinator.lead.restore import restore
-from cw_snapshot.coordinator.lead.site import Quiet
-from cw_snapshot.coordinator.lead.this_machine import ThisMachine
+from cw_snapshot.coordinator.operations.executor import Quiet
+from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.settings import load_settings
-from cw_snapshot.snapshot.restore import NodeRestore, RestoreRefusedError
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.snapshot.restore.tree_restore import NodeRestore, RestoreRefusedError
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import COMMAND, Engine, eventually
 from tests.patching import mapped, patch_script
 from tests.root.test_export import export, start

@@ -14,7 +14,7 @@ from tests.users import PYTHON, Users, trail
 pytestmark = pytest.mark.root
 
 SMALL_AGENT = """import sys
-from cw_snapshot.cli import main, user_limits
+from cw_snapshot.cli import main; from cw_snapshot.cli.base import user_limits
 from cw_snapshot.coordinator.shares.slots import Limit
 user_limits.WAITING = Limit(user_limits.WAITING.name, 1, 1)
 user_limits.COMMANDS = user_limits.ALL_COMMANDS = 1

@@ -13,18 +13,18 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator import acting
-from cw_snapshot.coordinator.lead.requests import RestoreRequest
-from cw_snapshot.coordinator.lead.restore import restore
-from cw_snapshot.coordinator.lead.site import Quiet
-from cw_snapshot.coordinator.lead.this_machine import ThisMachine
+from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.node import local_socket
+from cw_snapshot.coordinator.operations.executor import Quiet
+from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.session import CriuSession
-from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.kernel import cgroups, procfs
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import COUNTER, Engine, alive, eventually, warnings_in
 from tests.users import PYTHON, Users, trail
 
@@ -183,8 +183,8 @@ def test_criu_follows_no_link_that_appears_after_the_checks(
         request(*arguments)
 
     monkeypatch.setattr(CriuSession, "request", swap_first)
-    monkeypatch.setitem(acting.caller, "uid", NOBODY)
-    monkeypatch.setitem(acting.caller, "via", acting.SOCKET)
+    monkeypatch.setitem(caller_context.caller, "uid", NOBODY)
+    monkeypatch.setitem(caller_context.caller, "via", caller_context.SOCKET)
     repository, site = Repository.open(engine.repository), ThisMachine(engine.store, Settings(engine.state))
     with pytest.raises(CwError, match="Too many levels of symbolic links"):
         restore(RestoreRequest(repository.find("latest:job"), FilePolicy.REFUSE), site, repository, Quiet())

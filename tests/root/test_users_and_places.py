@@ -14,7 +14,7 @@ import pytest
 from cw_snapshot.coordinator.protocol.deadlines import JobSize, take_limits
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import NodeTake
 from tests.engine import COUNTER, Engine, consecutive, eventually
 from tests.taken_connection import CONNECT, taken_by_stranger
 

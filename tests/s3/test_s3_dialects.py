@@ -21,7 +21,12 @@ from typing import ClassVar
 import pytest
 from botocore.exceptions import SSLError
 
-from cw_snapshot.storage import s3_clients
+from cw_snapshot.storage.backends import s3_clients
+from cw_snapshot.storage.backends.s3 import S3Backend
+from cw_snapshot.storage.backends.s3_errors import BucketElsewhereError, explain
+from cw_snapshot.storage.backends.s3_open import open_s3
+from cw_snapshot.storage.backends.s3_upload import ChecksumUnavailableError, checksum_arguments
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (
     StoreCertificateError,
     StoreDeniedError,
@@ -30,11 +35,6 @@ from cw_snapshot.storage.errors import (
     StoreKeysError,
     StoreUnreachableError,
 )
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.s3 import S3Backend
-from cw_snapshot.storage.s3_errors import BucketElsewhereError, explain
-from cw_snapshot.storage.s3_open import open_s3
-from cw_snapshot.storage.s3_upload import ChecksumUnavailableError, checksum_arguments
 from tests.cli.conftest import Run, repository, run, state  # noqa: F401  # fixtures
 from tests.s3.proxy import Fault, Proxy, Status, proxy_to
 from tests.s3.servers import BUCKET, KEYS, Server

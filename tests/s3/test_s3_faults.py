@@ -12,6 +12,9 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.errors import ExitCode
+from cw_snapshot.storage.backends.s3 import S3Backend
+from cw_snapshot.storage.backends.s3_open import open_s3
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (
     BucketNotFoundError,
     ObjectTooShortError,
@@ -20,9 +23,6 @@ from cw_snapshot.storage.errors import (
     StoreKeysError,
     StoreUnreachableError,
 )
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.s3 import S3Backend
-from cw_snapshot.storage.s3_open import open_s3
 from tests.s3 import servers
 from tests.s3.proxy import Close, Cut, Fault, Proxy, Slow, Status, Swallow, Without, proxy_to
 from tests.s3.servers import BUCKET, Server

@@ -6,11 +6,11 @@ from datetime import timedelta
 
 import pytest
 
+from cw_snapshot.storage.backends.s3_open import open_s3
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import RepositoryExistsError
-from cw_snapshot.storage.prune import PruneOptions, prune
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.s3_open import open_s3
-from cw_snapshot.storage.verify import verify_snapshot
+from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
+from cw_snapshot.storage.maintenance.verify import verify_snapshot
 from tests.s3.servers import Server
 from tests.storage.storage_doubles import SMALL_CHUNKS, manifest_of, pages_of, pour, random_pages, take
 

@@ -13,12 +13,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.lead import cluster_jobs
-from cw_snapshot.coordinator.node.start import StartRequest
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator.cluster import jobs
+from cw_snapshot.coordinator.node.jobs.start import StartRequest
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.descriptors import table
-from cw_snapshot.snapshot.files.rules import FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import cuda as gpu_cuda
 from cw_snapshot.snapshot.gpu import environment as gpu_environment
@@ -26,12 +26,13 @@ from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.backend import AmdBackend, GpuStepFailedError, Needs
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.inventory import Gpu, GpuContext, NoInventoryError
-from cw_snapshot.snapshot.gpu_restore import GpuDriverTooOldError, GpuNodeRestore
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.procfs import Descriptor
-from cw_snapshot.snapshot.preflight import gpu_findings, machine_checks
-from cw_snapshot.snapshot.preflight.rules import ProcessFacts
-from cw_snapshot.snapshot.restore import NodeRestore
+from cw_snapshot.snapshot.preflight.gpu import gpu_findings
+from cw_snapshot.snapshot.preflight.job.job_checks import ProcessFacts
+from cw_snapshot.snapshot.preflight.machine import machine_checks
+from cw_snapshot.snapshot.restore.gpu_restore import GpuDriverTooOldError, GpuNodeRestore
+from cw_snapshot.snapshot.restore.tree_restore import NodeRestore
 from tests import fake_gpu
 
 MIB = 1 << 20
@@ -281,7 +282,7 @@ def test_each_node_of_a_job_is_a_host_of_its_own() -> None:
     wanted = StartRequest("llama", ["train"], {}, gpu=True)
     record = ClusterJob("llama", 0, ["n1", "n2"], ["train"], "")
     names = [
-        cluster_jobs._start_request(wanted, record, tree, "10.0.0.1", "eth0", {}).environment["NCCL_HOSTID"]
+        jobs._start_request(wanted, record, tree, "10.0.0.1", "eth0", {}).environment["NCCL_HOSTID"]
         for tree in range(2)
     ]
     assert names == ["llama-0", "llama-1"]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.gpu.inventory import Gpu
 from cw_snapshot.snapshot.gpu.pairing import SavedGpu, pairs
-from cw_snapshot.snapshot.gpu_restore import GpusDifferError, _replacements
+from cw_snapshot.snapshot.restore.gpu_restore import GpusDifferError, _replacements
 
 GIB = 1 << 30
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import Criu
-from cw_snapshot.snapshot.files import ghosts
 from cw_snapshot.snapshot.files import records as file_records
-from cw_snapshot.snapshot.restore import NodeRestore
+from cw_snapshot.snapshot.files.special import ghosts
+from cw_snapshot.snapshot.restore.tree_restore import NodeRestore
 
 _HEADER = struct.pack("<II", 0x54564319, 0)
 

@@ -9,9 +9,9 @@ from contextlib import suppress
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.protocol.cut import behind, incomplete, raise_targets
-from cw_snapshot.snapshot.network.nccl_control import checked
-from cw_snapshot.snapshot.network.plugin_control import _find
+from cw_snapshot.coordinator.protocol.quiesce import behind, incomplete, raise_targets
+from cw_snapshot.snapshot.network.nccl.control import checked
+from cw_snapshot.snapshot.network.nccl.plugin_control import _find
 
 ID = "ab" * 8
 COMM = {"id": ID, "rank": 0, "size": 2, "fresh": "0" * 256}

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.network import nccl_sites
-from cw_snapshot.snapshot.network.nccl_control import Status
+from cw_snapshot.snapshot.network.nccl import bootstrap_paths
+from cw_snapshot.snapshot.network.nccl.control import Status
 
 pytestmark = pytest.mark.root
 
@@ -38,7 +38,7 @@ def older() -> Iterator[Status]:
 def test_only_our_own_listeners_count_and_nothing_stays(older: Status) -> None:
     table = Path(f"/proc/{older['pid']}/net/tcp")
     before = table.read_text().count("\n")
-    with nccl_sites.listening([older]) as [site]:
+    with bootstrap_paths.listening([older]) as [site]:
         assert (site.address, site.to_json()["binds"]) == ("192.0.2.2", False)
         targets = {nic: [*door, site.token] for nic, door in site.listeners.items()}
         targets["another machine"] = [*site.listeners["eth0"], "0" * len(site.token)]
@@ -48,5 +48,5 @@ def test_only_our_own_listeners_count_and_nothing_stays(older: Status) -> None:
 
 def test_an_address_that_is_gone_and_nics_that_the_job_may_not_use(older: Status) -> None:
     newer = older | {"address": "192.0.2.9", "settings": {"NCCL_SOCKET_IFNAME": "=eth1"}}
-    with nccl_sites.listening([newer, newer | {"address": "fe80::1"}, older | {"comms": []}]) as [site]:
+    with bootstrap_paths.listening([newer, newer | {"address": "fe80::1"}, older | {"comms": []}]) as [site]:
         assert list(site.listeners) == ["eth1"]

@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.files import place_evidence, place_restore
-from cw_snapshot.snapshot.files.place_evidence import Need, Place
-from cw_snapshot.snapshot.files.rules import Act
+from cw_snapshot.snapshot.files.restore import missing_paths
+from cw_snapshot.snapshot.files.restore.rules import Act
+from cw_snapshot.snapshot.files.take import required_paths
+from cw_snapshot.snapshot.files.take.required_paths import Need, Place
 from tests.tree_facts import tree_facts
 
 FOLDER, FIFO, SOCKET = stat.S_IFDIR | 0o755, stat.S_IFIFO | 0o600, stat.S_IFSOCK | 0o600
@@ -44,7 +45,7 @@ def top() -> Iterator[Path]:
     ],
 )
 def test_what_is_done(place: Place, mode: int | None, act: Act) -> None:
-    assert place_restore.decide(place, mode)[0] is act
+    assert missing_paths.decide(place, mode)[0] is act
 
 
 def test_a_socket_on_which_somebody_else_listens_is_not_taken_away(top: Path) -> None:
@@ -55,7 +56,7 @@ def test_a_socket_on_which_somebody_else_listens_is_not_taken_away(top: Path) ->
         with socket.socket(socket.AF_UNIX) as stale:
             stale.bind(places[1].path)
             stale.listen()
-        assert [d.act for d in place_restore.decide_all(places)] == [Act.REFUSE, Act.USE]
+        assert [d.act for d in missing_paths.decide_all(places)] == [Act.REFUSE, Act.USE]
 
 
 def test_they_are_made_with_owner_and_mode(top: Path) -> None:
@@ -66,7 +67,7 @@ def test_they_are_made_with_owner_and_mode(top: Path) -> None:
         Place(str(top), Need.ABOVE),
     ]
     notes: list[str] = []
-    place_restore.make(places, place_restore.decide_all(places), notes)
+    missing_paths.make(places, missing_paths.decide_all(places), notes)
     modes = {Path(p.path).name: Path(p.path).stat().st_mode for p in places[:3]}
     assert modes == {"a": stat.S_IFDIR | 0o711, "b": stat.S_IFDIR | 0o2750, "fifo": stat.S_IFIFO | 0o640}
     assert len(notes) == 3
@@ -78,18 +79,18 @@ def test_no_link_is_followed_that_somebody_has_put_in_the_way(top: Path) -> None
     elsewhere.mkdir()
     top.chmod(0o777)
     places = [Place(f"{top}/link/made", Need.FOLDER, made=True)]
-    decided = place_restore.decide_all(places)
+    decided = missing_paths.decide_all(places)
     (top / "link").symlink_to(elsewhere)
-    assert "symbolic link" in place_restore.decide_all(places)[0].why
+    assert "symbolic link" in missing_paths.decide_all(places)[0].why
     with pytest.raises(OSError, match="symbolic link"):
-        place_restore.make(places, decided, [])
+        missing_paths.make(places, decided, [])
     assert list(elsewhere.iterdir()) == []
 
 
 def test_an_older_snapshot_has_places_too() -> None:
     listener = {"kind": "unix", "state": "", "local": "/tmp/pymp-x/listener", "remote": ""}
     abstract = {"kind": "unix", "state": "", "local": "@/tmp/hidden/x", "remote": ""}
-    found = place_evidence.of_metadata(tree_facts(directories=["/srv"], sockets=[listener, abstract]))
+    found = required_paths.of_metadata(tree_facts(directories=["/srv"], sockets=[listener, abstract]))
     assert {p.path: (p.need, p.made) for p in found} == {
         "/srv": (Need.FOLDER, False),
         "/tmp/pymp-x": (Need.ABOVE, True),

@@ -13,16 +13,16 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot import describe
-from cw_snapshot.snapshot.cost import job_facts
+from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.criu.binary import Criu
-from cw_snapshot.snapshot.files import carried as carried_files
+from cw_snapshot.snapshot.files import contents as carried_files
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap
 from cw_snapshot.snapshot.kernel.tree import Member, Tree
-from cw_snapshot.snapshot.memory import vm_flags
-from cw_snapshot.snapshot.preflight import rules as preflight
-from cw_snapshot.snapshot.preflight import surroundings
+from cw_snapshot.snapshot.memory.shadows import vm_flags
+from cw_snapshot.snapshot.metadata import describe
+from cw_snapshot.snapshot.preflight.job import isolation_findings
+from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from tests.engine import eventually
 
 
@@ -86,9 +86,9 @@ def test_preflight_and_prediction_leave_it_out(child: Child, end: Callable[[Chil
     old_criu = Criu(binary=Path("criu"), version=(4, 1), pycriu=Path("pycriu"))
     for one in facts:
         list(preflight._about_process(one, old_criu))
-    assert list(surroundings.findings(tree)) is not None
+    assert list(isolation_findings.findings(tree)) is not None
     assert [one.member for one in preflight.gather(tree)] in ([root], [root, member])
-    assert job_facts.read(tree).processes >= 1
+    assert tree_size.read(tree).processes >= 1
 
 
 def test_one_whose_last_thread_is_still_exiting_is_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ import os
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.files import terminals, watches
+from cw_snapshot.snapshot.files.special import terminals, watches
 
 LINE = (
     "inotify wd:a ino:1f sdev:10300101 mask:2 ignored_mask:0 fhandle-bytes:2 fhandle-type:81 f_handle:beef\n"

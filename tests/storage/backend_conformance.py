@@ -9,7 +9,7 @@ from itertools import product
 import pytest
 
 from cw_snapshot.errors import InternalError
-from cw_snapshot.storage.backend import Backend, StoredObject
+from cw_snapshot.storage.backends.backend import Backend, StoredObject
 from cw_snapshot.storage.errors import ObjectMissingError, ObjectTooShortError
 
 BAD_NAMES = [

@@ -15,7 +15,7 @@ sys.path.insert(0, str(Path(__file__).parent))  # for storage_doubles and backen
 
 from storage_doubles import SMALL_CHUNKS, Clock, MemoryBackend
 
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.repository import Repository
 
 settings.register_profile(
     "storage", deadline=None, max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture]

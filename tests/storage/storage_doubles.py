@@ -12,22 +12,22 @@ from typing import Any
 import numpy as np
 import pytest
 
-from cw_snapshot.storage.backend import Backend, StoredObject, check_name, check_prefix
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.chunkids import ids_from_list
-from cw_snapshot.storage.commit import Commit, NodeManifest
-from cw_snapshot.storage.cuts import ChunkerParams
+from cw_snapshot.storage.backends.backend import Backend, StoredObject, check_name, check_prefix
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import ObjectMissingError, ObjectTooShortError, StoreFullError
-from cw_snapshot.storage.index import IndexedPack
+from cw_snapshot.storage.format.chunk_ids import ids_from_list
+from cw_snapshot.storage.format.chunker import ChunkerParams
+from cw_snapshot.storage.format.commit import Commit, NodeManifest
+from cw_snapshot.storage.format.index import IndexedPack
+from cw_snapshot.storage.format.manifest import EXTENT, Extents, ManifestRef
+from cw_snapshot.storage.format.packs import ENTRY, ENTRY_SIZE, HEADER_SIZE, TRAILER_SIZE
 from cw_snapshot.storage.interfaces import PageSource, Piece
-from cw_snapshot.storage.manifest import EXTENT, Extents, ManifestRef
-from cw_snapshot.storage.packs import ENTRY, ENTRY_SIZE, HEADER_SIZE, TRAILER_SIZE
+from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult, prune
+from cw_snapshot.storage.maintenance.verify import verify_snapshot
 from cw_snapshot.storage.pages import PAGE_SIZE, Bytes
-from cw_snapshot.storage.prune import PruneOptions, PruneResult, prune
-from cw_snapshot.storage.reader import TreeReader
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.verify import verify_snapshot
-from cw_snapshot.storage.writer import TreeWriter, WriterSizes
+from cw_snapshot.storage.read.reader import TreeReader
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.writer import TreeWriter, WriterSizes
 
 SMALL_CHUNKS = ChunkerParams(average=4 * PAGE_SIZE, maximum=16 * PAGE_SIZE, seed=7)
 SMALL_SIZES = WriterSizes(read_unit=32 * PAGE_SIZE, pack_target=64 * PAGE_SIZE, pack_entries=64)
@@ -165,8 +165,8 @@ class Clock:
 
     def rule(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """From now on this machine's clock is this one."""
-        monkeypatch.setattr("cw_snapshot.storage.trash.boot_clock", self)
-        monkeypatch.setattr("cw_snapshot.storage.load_index.boot_clock", self)
+        monkeypatch.setattr("cw_snapshot.storage.catalog.trash.boot_clock", self)
+        monkeypatch.setattr("cw_snapshot.storage.catalog.load_index.boot_clock", self)
 
 
 class MemoryBackend(Backend):

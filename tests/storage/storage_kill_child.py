@@ -13,8 +13,8 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 from storage_doubles import SMALL_SIZES, random_pages, take, text_pages
 
-from cw_snapshot.storage.prune import PruneOptions, prune
-from cw_snapshot.storage.repository import Repository
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
 
 if __name__ == "__main__":
     repository, seed = Repository.open(sys.argv[1]), int(sys.argv[2])

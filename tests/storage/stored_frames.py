@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from cw_snapshot.storage.codec import Decompressor, Frames
+from cw_snapshot.storage.format.codec import Decompressor, Frames
 from cw_snapshot.storage.pages import Bytes
 
 

@@ -18,8 +18,8 @@ from storage_doubles import random_pages, text_pages
 from stored_frames import decompressed, frames_of
 
 from cw_snapshot.errors import InternalError
-from cw_snapshot.storage.codec import Codec, Compressor, Decompressor
-from cw_snapshot.storage.compression import Effort
+from cw_snapshot.storage.format.codec import Codec, Compressor, Decompressor
+from cw_snapshot.storage.format.compression import Effort
 
 
 def numbers(kind: str, count: int = 1 << 15, seed: int = 0) -> bytes:
@@ -178,7 +178,7 @@ def test_any_bytes(frame: bytes, size: int, codec: Codec) -> None:
 
 
 def test_exiting_frees_no_context_that_a_thread_may_use() -> None:
-    program = """from cw_snapshot.storage import codec
+    program = """from cw_snapshot.storage.format import codec
 codec.LIBRARY.ZSTD_freeDCtx = lambda _: print("freed")
 codec.Decompressor()
 in_use = codec.Decompressor()"""

@@ -20,16 +20,16 @@ from storage_doubles import (
 from storage_strategies import damaged
 
 from cw_snapshot.errors import ExitCode
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.encryption.keys import KeyFile, WrappingSecret
 from cw_snapshot.storage.errors import (
     IntegrityError,
     RepositoryNotFoundError,
     SnapshotNotFoundError,
     WrongKeyError,
 )
-from cw_snapshot.storage.keys import KeyFile, WrappingSecret
-from cw_snapshot.storage.reader import TreeReader
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.verify import verify_snapshot
+from cw_snapshot.storage.maintenance.verify import verify_snapshot
+from cw_snapshot.storage.read.reader import TreeReader
 
 STREAMS = {
     "rank-0": [(0, random_pages(60, 1) + bytes(3 * 4096) + text_pages(60, 2))],

@@ -18,7 +18,9 @@ from storage_doubles import (
 )
 
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.storage.config import encode_config, new_config
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.encryption.keys import KeyFile, MasterKey, Passphrase
 from cw_snapshot.storage.errors import (
     CommitDamagedError,
     IntegrityError,
@@ -27,12 +29,10 @@ from cw_snapshot.storage.errors import (
     PackDamagedError,
     WrongKeyError,
 )
-from cw_snapshot.storage.keys import KeyFile, MasterKey, Passphrase
-from cw_snapshot.storage.packs import HEADER_SIZE
-from cw_snapshot.storage.rebuild import rebuild_index
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.sealing import Sealer
-from cw_snapshot.storage.verify import verify_snapshot
+from cw_snapshot.storage.format.config import encode_config, new_config
+from cw_snapshot.storage.format.packs import HEADER_SIZE
+from cw_snapshot.storage.maintenance.rebuild_index import rebuild_index
+from cw_snapshot.storage.maintenance.verify import verify_snapshot
 
 KEY = KeyFile(bytes(range(32)), "a file")
 WORD = b"attack at dawn!!"

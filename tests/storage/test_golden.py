@@ -9,11 +9,11 @@ import pytest
 from blake3 import blake3
 from storage_doubles import MemoryBackend, PageRecorder, manifest_of, pour, take
 
-from cw_snapshot.storage.commit import snapshot_time
-from cw_snapshot.storage.keys import KeyFile, Passphrase, Secret
-from cw_snapshot.storage.rebuild import rebuild_index
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.verify import verify_snapshot
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.encryption.keys import KeyFile, Passphrase, Secret
+from cw_snapshot.storage.format.commit import snapshot_time
+from cw_snapshot.storage.maintenance.rebuild_index import rebuild_index
+from cw_snapshot.storage.maintenance.verify import verify_snapshot
 
 GOLDEN = Path(__file__).parent / "golden"
 PASSPHRASE = Passphrase(b"correct horse battery staple", "golden/README.md")

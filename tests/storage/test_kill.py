@@ -27,12 +27,12 @@ from storage_doubles import (
     take,
 )
 
-from cw_snapshot.storage.commit import is_snapshot_id
-from cw_snapshot.storage.prune import PruneOptions, prune
-from cw_snapshot.storage.rebuild import rebuild_index
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.urls import open_backend
-from cw_snapshot.storage.verify import verify_snapshot
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import is_snapshot_id
+from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
+from cw_snapshot.storage.maintenance.rebuild_index import rebuild_index
+from cw_snapshot.storage.maintenance.verify import verify_snapshot
 
 CHILD = Path(__file__).with_name("storage_kill_child.py")
 KILLS, MOST_KILLS = 15, 150

@@ -16,15 +16,15 @@ from storage_doubles import (
     take,
 )
 
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.commit import Commit, NodeManifest, SnapshotRef
+from cw_snapshot.storage.backends.layout import pack_name
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError
-from cw_snapshot.storage.layout import pack_name
-from cw_snapshot.storage.packs import HEADER_SIZE
-from cw_snapshot.storage.reader import TreeReader
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.verify import verify_snapshot
-from cw_snapshot.storage.verify_all import verify_repository
+from cw_snapshot.storage.format.commit import Commit, NodeManifest, SnapshotRef
+from cw_snapshot.storage.format.packs import HEADER_SIZE
+from cw_snapshot.storage.maintenance.verify import verify_snapshot
+from cw_snapshot.storage.maintenance.verify_repository import verify_repository
+from cw_snapshot.storage.read.reader import TreeReader
+from cw_snapshot.storage.write.broker import LocalBroker
 
 CONTENT = {"mem": [(0, random_pages(60, 1))]}
 

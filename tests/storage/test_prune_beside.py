@@ -30,16 +30,16 @@ from storage_doubles import (
     store,
 )
 
-from cw_snapshot.storage import trash
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.commit import Commit, NodeManifest, SnapshotRef
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import PrunedMeanwhileError
-from cw_snapshot.storage.index import ChunkIndex
-from cw_snapshot.storage.manifest import ManifestRef
-from cw_snapshot.storage.prune import PruneOptions, prune
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.timely import commit_in_time
-from cw_snapshot.storage.urls import open_backend
+from cw_snapshot.storage.format.commit import Commit, NodeManifest, SnapshotRef
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.safe_commit import commit_in_time
 
 GRACE = timedelta(seconds=2)
 TRUSTED_SECONDS = 0.3

@@ -22,11 +22,11 @@ from storage_doubles import (
     take,
 )
 
-from cw_snapshot.storage.commit import Commit
-from cw_snapshot.storage.directory import DirectoryBackend
+from cw_snapshot.storage.backends.directory import DirectoryBackend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.catalog.retention import RetentionPolicy
 from cw_snapshot.storage.errors import NoRoomToCondemnError, StoreFullError
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.retention import RetentionPolicy
+from cw_snapshot.storage.format.commit import Commit
 
 pytestmark = pytest.mark.usefixtures("clock")
 

@@ -26,12 +26,12 @@ from storage_doubles import (
     take,
 )
 
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.commit import NodeManifest
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import PrunedMeanwhileError
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.timely import add_commit_in_time, commit_in_time
-from cw_snapshot.storage.writer import TreeWriter
+from cw_snapshot.storage.format.commit import NodeManifest
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.safe_commit import add_commit_in_time, commit_in_time
+from cw_snapshot.storage.write.writer import TreeWriter
 
 pytestmark = pytest.mark.usefixtures("clock")
 

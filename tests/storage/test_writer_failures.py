@@ -23,12 +23,12 @@ from storage_doubles import (
 )
 
 from cw_snapshot.errors import ExitCode, InternalError
-from cw_snapshot.storage.broker import LocalBroker
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import MemoryBudgetError, StoppedError, StoreFullError
-from cw_snapshot.storage.index import ChunkIndex
+from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.pages import PAGE_SIZE
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.writer import TreeWriter
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.writer import TreeWriter
 
 
 class SourceDied(Exception):  # noqa: N818

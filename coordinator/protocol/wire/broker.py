@@ -8,7 +8,7 @@ from concurrent.futures import Future
 
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.storage.chunkids import ID_BYTES
+from cw_snapshot.storage.format.chunk_ids import ID_BYTES
 from cw_snapshot.storage.interfaces import ChunkBroker, Claim
 
 _CODES = {Claim.KNOWN: 0, Claim.PEER: 1, Claim.YOURS: 2}

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 import grpc
 
-from cw_snapshot.coordinator import acting
+from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
 FOR_USERS = "cw_snapshot.v1.AgentForUsers"
@@ -113,7 +113,7 @@ def handler(servicer: Servicer, guarded: Guarded, service: str = SERVICE) -> grp
 
 
 def _service() -> str:
-    return SERVICE if acting.ordinary_user() is None else FOR_USERS
+    return SERVICE if caller_context.ordinary_user() is None else FOR_USERS
 
 
 def call(channel: grpc.aio.Channel, name: str) -> Any:

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 
-from cw_snapshot.coordinator.records.presence import is_held
+from cw_snapshot.coordinator.records.liveness import is_held
 from cw_snapshot.coordinator.state import NoStateDirError, make_private, sync_folder
 
 RECENT = 200

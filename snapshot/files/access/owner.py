@@ -14,14 +14,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from cw_snapshot.snapshot.files.access import wanted as uses
+from cw_snapshot.snapshot.files.access import access_modes as uses
 from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord
-from cw_snapshot.snapshot.files.rules import Act, Decision
-from cw_snapshot.snapshot.files.survey import redirected
-from cw_snapshot.snapshot.kernel import credentials
-from cw_snapshot.snapshot.kernel.credentials import Credentials, as_ourselves
-from cw_snapshot.snapshot.kernel.roots import ContainerRoot, Root
-from cw_snapshot.snapshot.kernel.trusted_paths import Held, hold
+from cw_snapshot.snapshot.files.restore.comparison import redirected
+from cw_snapshot.snapshot.files.restore.rules import Act, Decision
+from cw_snapshot.snapshot.kernel.access import credentials
+from cw_snapshot.snapshot.kernel.access.credentials import Credentials, as_ourselves
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import Held, hold
 
 _T = TypeVar("_T")
 _DENIED = (errno.EACCES, errno.EPERM, errno.EROFS)

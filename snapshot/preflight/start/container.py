@@ -7,14 +7,16 @@ import re
 from collections.abc import Iterator
 from dataclasses import replace
 
-from cw_snapshot.snapshot import confinement, container_stdio
-from cw_snapshot.snapshot.descriptors import live, table
-from cw_snapshot.snapshot.files import terminals
+from cw_snapshot.snapshot.containers import confinement, preflight_checks, stdio
+from cw_snapshot.snapshot.descriptors import live_findings, table
+from cw_snapshot.snapshot.files.special import terminals
 from cw_snapshot.snapshot.findings import Finding, refusals
-from cw_snapshot.snapshot.kernel import procfs, rights
-from cw_snapshot.snapshot.kernel.process_facts import ProcessFacts
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access import rights
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
 from cw_snapshot.snapshot.kernel.tree import Member, Tree
-from cw_snapshot.snapshot.preflight import container_findings, label_findings, socket_findings
+from cw_snapshot.snapshot.preflight.job import socket_findings
+from cw_snapshot.snapshot.preflight.machine import label_findings
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
 _FLAGS = re.compile(r"^flags:\s*([0-7]+)", re.MULTILINE)
@@ -31,7 +33,7 @@ def findings(start: StartFacts) -> Iterator[Finding]:
     """:raises ProcessGoneError: the placeholder has exited."""
     assert start.container is not None
     if not start.trusted:
-        yield from container_findings.findings(start.container.init, ())
+        yield from preflight_checks.findings(start.container.init, ())
     needed = {"capabilities": rights.of_process(start.placeholder).permitted}
     yield from confinement.beyond_us(needed, rights.of_process(os.getpid()))
     yield from label_findings.of_container(start.placeholder)
@@ -44,11 +46,11 @@ def _about_descriptors(start: StartFacts, init: int) -> Iterator[Finding]:
     pid = start.placeholder
     passed = [d for d in procfs.descriptors(pid) if (d.fd in (1, 2) if start.restored else _stays(pid, d.fd))]
     one = ProcessFacts(_member(pid), procfs.read_stat(pid).comm, {}, passed, [], own_ipc=False)
-    yield from live.findings([one])
+    yield from live_findings.findings([one])
     yield from terminals.findings([one])
     yield from socket_findings.findings(_alone(pid), [one])
     if not start.restored:
-        yield from container_stdio.survey(_alone(pid), init).findings
+        yield from stdio.survey(_alone(pid), init).findings
 
 
 def _stays(pid: int, fd: int) -> bool:

@@ -16,7 +16,7 @@ from pathlib import Path
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.environment import NEEDED
-from cw_snapshot.snapshot.kernel import roots, trusted_paths
+from cw_snapshot.snapshot.kernel.access import roots, trusted_paths
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
 _OFF = "NCCL_IB_DISABLE"
@@ -27,7 +27,7 @@ _KEEP_RDMA = (
     "install NCCL 2.30.7 or newer (`pip install --no-deps 'nvidia-nccl-cu13>=2.30.7'`, or -cu12) and start "
     "the job with `NCCL_NET_PLUGIN=none NCCL_NET=IB`"
 )
-"""docs/gpu.md and nccl_ckpt_c/verbs/choice.c have the same lines."""
+"""docs/guides/gpu.md and nccl_ckpt_c/verbs/choice.c have the same lines."""
 _NO_GPUS = ("", "-1", "NoDevFiles")
 """Values of CUDA_VISIBLE_DEVICES. The last is Slurm's."""
 

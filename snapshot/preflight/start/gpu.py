@@ -10,7 +10,7 @@ from cw_snapshot.snapshot.gpu.access import may_open
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.environment import NEEDED, breaks_a_restore, why_no_preload
 from cw_snapshot.snapshot.gpu.inventory import NoInventoryError
-from cw_snapshot.snapshot.preflight import gpu_findings, nccl_settings
+from cw_snapshot.snapshot.preflight.gpu import gpu_findings, nccl_settings
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
 _UNSET = "leave that variable unset, so that --gpu sets it"

@@ -16,19 +16,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator import acting
+from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.cache.node_cache import SUPERSEDED, Cache, CacheFullError, Shelf
 from cw_snapshot.coordinator.cache.peers import CacheServer, Peer
 from cw_snapshot.coordinator.cache.pins import Pin, keepers
-from cw_snapshot.coordinator.cache.reading import NearestFirst, Whereabouts
-from cw_snapshot.coordinator.cache.shelves import SUPERSEDED, Cache, CacheFullError, Shelf
-from cw_snapshot.coordinator.cache.writing import CacheDamagedError, WriteBehind
-from cw_snapshot.coordinator.lead.drafts import is_visible, ordered_with
-from cw_snapshot.coordinator.node.caching import sweep
-from cw_snapshot.coordinator.ownership import UntrustedPathError
+from cw_snapshot.coordinator.cache.read_backend import NearestFirst, Whereabouts
+from cw_snapshot.coordinator.cache.write_backend import CacheDamagedError, WriteBehind
+from cw_snapshot.coordinator.cluster.cached_snapshots import is_visible, ordered_with
+from cw_snapshot.coordinator.node.cache_service import sweep
 from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.storage import layout
-from cw_snapshot.storage.commit import Commit
-from cw_snapshot.storage.urls import open_backend
+from cw_snapshot.coordinator.trusted_paths import UntrustedPathError
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.format.commit import Commit
 
 A, B, C = (layout.pack_name(digit * 64) for digit in "abc")
 INDEX = layout.index_name("d" * 64)
@@ -167,6 +167,6 @@ def test_drafts_are_ordered_by_takes_while_the_clock_runs_backwards() -> None:
 def test_users_see_only_their_own_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
     roots = Commit("job", "x", 0, datetime.now(UTC), ())
     own, others = (replace(roots, summary={"owner": of_uid(uid)}) for uid in (1000, 1001))
-    monkeypatch.setitem(acting.caller, "via", acting.SOCKET)
-    monkeypatch.setitem(acting.caller, "uid", 1000)
+    monkeypatch.setitem(caller_context.caller, "via", caller_context.SOCKET)
+    monkeypatch.setitem(caller_context.caller, "uid", 1000)
     assert list(filter(is_visible, [roots, own, others])) == [own]

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.drill.isolation import places
+from cw_snapshot.coordinator.drill.progress_check import ranks_of
 from cw_snapshot.coordinator.drill.run import NoRoomForDrillError, die_first, refuse_to_crowd
-from cw_snapshot.coordinator.drill.watch import ranks_of
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.tree import Member
-from cw_snapshot.storage.commit import Commit
+from cw_snapshot.storage.format.commit import Commit
 
 MOUNTS = b"""\
 21 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw

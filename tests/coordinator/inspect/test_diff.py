@@ -9,8 +9,8 @@ import numpy as np
 from cw_snapshot.coordinator.inspect.diff import Change, compare, pairs
 from cw_snapshot.coordinator.inspect.view import FileView, ProcessView, TreeView
 from cw_snapshot.coordinator.redaction import Redactor
-from cw_snapshot.snapshot.memory.imaged import ImagedMapping
-from cw_snapshot.storage.page_diff import PageDiff, Spans
+from cw_snapshot.snapshot.memory.image_layout import ImagedMapping
+from cw_snapshot.storage.read.page_diff import PageDiff, Spans
 
 HEAP = ImagedMapping(0x1000, 0x9000, "rw-p", "")
 

@@ -21,7 +21,7 @@ from cw_snapshot.coordinator.inspect.report_bundle import (
     write_report,
 )
 from cw_snapshot.coordinator.records.operation_records import OperationNotFoundError, find_operation, standing
-from cw_snapshot.coordinator.records.operations import operation
+from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.redaction import HIDDEN
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import UsageError

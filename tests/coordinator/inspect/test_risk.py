@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from cw_snapshot.coordinator.inspect.risk import Event, JobFacts, Level, by_urgency, judge
-from cw_snapshot.coordinator.policy.memory import Story
+from cw_snapshot.coordinator.policy.jobs.state import Story
 
 NOW = 1_800_000_000  # a Friday, 08:00 UTC
 

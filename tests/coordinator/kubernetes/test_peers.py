@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.kubernetes.api import Api, KubernetesApiError
 from cw_snapshot.coordinator.kubernetes.certificates import issue
 from cw_snapshot.coordinator.kubernetes.peers import Peers, addresses_of
-from cw_snapshot.coordinator.lead.cluster import Cluster
 from cw_snapshot.coordinator.protocol.tls import CertificateError
 
 SLICES = "/apis/discovery.k8s.io/v1/namespaces/ours/endpointslices"

@@ -11,9 +11,9 @@ import pytest
 
 from cw_snapshot.coordinator.kubernetes.api import Api
 from cw_snapshot.coordinator.kubernetes.pods import Pod
-from cw_snapshot.coordinator.policy.document import PolicyDocument, Selector
-from cw_snapshot.coordinator.policy.pod_facts import PodFacts
-from cw_snapshot.coordinator.policy.rules import Job, assign, selects
+from cw_snapshot.coordinator.policy.config.model import PolicyDocument, Selector
+from cw_snapshot.coordinator.policy.config.rules import Job, assign, selects
+from cw_snapshot.coordinator.policy.jobs.pods import PodFacts
 from cw_snapshot.coordinator.policy.runner import Runner
 from tests.coordinator.policy.test_runner import World
 

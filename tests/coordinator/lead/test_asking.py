@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from cw_snapshot.coordinator.lead.cluster import ask_all
+from cw_snapshot.coordinator.cluster.agents import ask_all
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, interruptible
 
 

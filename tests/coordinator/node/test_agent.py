@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, from_text
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares import calls
-from cw_snapshot.snapshot.network import old_addresses
+from cw_snapshot.snapshot.network.translation import old_addresses
 
 
 class Call:

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.node.lease_witness import Witness
-from cw_snapshot.coordinator.protocol import renewals
+from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.state import StateDamagedError
 
 
@@ -51,8 +51,8 @@ def test_only_silent_jobs_are_forgotten(
     book: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renews: bool
 ) -> None:
     os.utime(book, (0, 0))
-    witness, later = Witness("a", tmp_path), renewals.now() + 86400
-    monkeypatch.setattr(renewals, "now", lambda: later)
+    witness, later = Witness("a", tmp_path), lease_renewals.now() + 86400
+    monkeypatch.setattr(lease_renewals, "now", lambda: later)
     if renews:
         witness.renew(REQUEST)
     witness.answer({"job": "other"})
@@ -63,4 +63,6 @@ def test_only_silent_jobs_are_forgotten(
 @given(st.integers(0, len(REQUEST)), st.integers(0, 9), st.binary(max_size=9) | st.just(b"[" * 1100))
 def test_no_changed_datagram_passes(at: int, length: int, instead: bytes) -> None:
     datagram = REQUEST[:at] + instead + REQUEST[at + length :]
-    assert bool(renewals.checked(datagram, renewals.ASK, {"j": "abcd"}.get)) == (datagram == REQUEST)
+    assert bool(lease_renewals.checked(datagram, lease_renewals.ASK, {"j": "abcd"}.get)) == (
+        datagram == REQUEST
+    )

@@ -5,18 +5,18 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
-from cw_snapshot.coordinator.node.work import Work
+from cw_snapshot.coordinator.node.operations.participant import Work
 from cw_snapshot.coordinator.node.worker import Worker, settings_for
 from cw_snapshot.coordinator.protocol.barrier import TAKE, Member, Phase
-from cw_snapshot.coordinator.protocol.orders import TakeOrder
+from cw_snapshot.coordinator.protocol.node_requests import TakeOrder
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors
 from cw_snapshot.coordinator.protocol.wire.frames import Frames
-from cw_snapshot.coordinator.protocol.wire.orders import to_wire
+from cw_snapshot.coordinator.protocol.wire.node_requests import to_wire
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.gpu.backend import GpuLostError
-from cw_snapshot.storage.compression import Compression
+from cw_snapshot.storage.format.compression import Compression
 
 
 def test_the_coordinator_decides_for_all_nodes() -> None:

@@ -8,10 +8,10 @@ from unittest.mock import MagicMock, patch
 
 import pytest
 
-from cw_snapshot.coordinator.policy.examining import Examiner, Pulse
-from cw_snapshot.coordinator.policy.symptoms import Gpu, Readings
+from cw_snapshot.coordinator.policy.healing.health_checker import Examiner, Pulse
+from cw_snapshot.coordinator.policy.healing.health_issues import Gpu, Readings
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
 from cw_snapshot.coordinator.settings import Settings
 from tests.coordinator.policy.ward import Ward
 

@@ -16,19 +16,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.lead.cluster import NoClusterError
-from cw_snapshot.coordinator.lead.stragglers import Verdict
-from cw_snapshot.coordinator.policy import healer
-from cw_snapshot.coordinator.policy.charts import Charts
-from cw_snapshot.coordinator.policy.clocks import Now
-from cw_snapshot.coordinator.policy.commands import Ended
-from cw_snapshot.coordinator.policy.examining import Examiner, Pulse
-from cw_snapshot.coordinator.policy.finding import movable_jobs
-from cw_snapshot.coordinator.policy.reading import PolicyFileError, parse_policy
-from cw_snapshot.coordinator.policy.remedies import Chart
-from cw_snapshot.coordinator.policy.symptoms import of_command
+from cw_snapshot.coordinator.cluster.agents import NoClusterError
+from cw_snapshot.coordinator.diagnostics.stragglers import Verdict
+from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy
+from cw_snapshot.coordinator.policy.healing import healer
+from cw_snapshot.coordinator.policy.healing.decisions import Chart
+from cw_snapshot.coordinator.policy.healing.health_checker import Examiner, Pulse
+from cw_snapshot.coordinator.policy.healing.health_issues import of_command
+from cw_snapshot.coordinator.policy.healing.state_store import Charts
+from cw_snapshot.coordinator.policy.jobs.discovery import movable_jobs
+from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.policy.subprocesses import Ended
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs, OpenMove
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs, OpenMove
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import make_private
 from cw_snapshot.storage.errors import RepositoryNotFoundError, StoreError, StoreUnreachableError

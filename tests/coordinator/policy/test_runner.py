@@ -15,27 +15,27 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.allocation import Ends
-from cw_snapshot.coordinator.lead.stragglers import Verdict
+from cw_snapshot.coordinator.diagnostics.stragglers import Verdict
 from cw_snapshot.coordinator.policy import runner as runner_module
-from cw_snapshot.coordinator.policy.cached import CachedTakes
-from cw_snapshot.coordinator.policy.clocks import Now
-from cw_snapshot.coordinator.policy.document import PolicyDocument
-from cw_snapshot.coordinator.policy.due import Outcome, Why
-from cw_snapshot.coordinator.policy.finding import running_jobs
-from cw_snapshot.coordinator.policy.memory import JobMemory, Memory, Story, Task
+from cw_snapshot.coordinator.policy.config.model import PolicyDocument
+from cw_snapshot.coordinator.policy.config.rules import Job, Rules
+from cw_snapshot.coordinator.policy.healing.health_issues import Symptom
+from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
+from cw_snapshot.coordinator.policy.jobs.recoverable_takes import CachedTakes
+from cw_snapshot.coordinator.policy.jobs.state import JobMemory, Memory, Story, Task
 from cw_snapshot.coordinator.policy.metrics import Metrics
-from cw_snapshot.coordinator.policy.rules import Job, Rules
 from cw_snapshot.coordinator.policy.runner import PRUNE, PolicyRunsError, Runner, Surroundings, only_runner
-from cw_snapshot.coordinator.policy.symptoms import Symptom
-from cw_snapshot.coordinator.policy.work import Work
-from cw_snapshot.coordinator.records.jobs import JobStore, new_record
+from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.policy.schedule.due import Outcome, Why
+from cw_snapshot.coordinator.policy.tasks import Work
+from cw_snapshot.coordinator.records.jobs.local import JobStore, new_record
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.slurm_allocation import Ends
 from cw_snapshot.coordinator.state import make_private
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import Launched
-from cw_snapshot.storage.prune import GRACE
+from cw_snapshot.storage.maintenance.prune import GRACE
 from tests.coordinator.policy.ward import Ward
 
 POLICY = """\

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.lead.cluster import SCHEMA
-from cw_snapshot.coordinator.policy.examining import Examiner
-from cw_snapshot.coordinator.schedulers.marks import Marks
+from cw_snapshot.coordinator.cluster.agents import SCHEMA
+from cw_snapshot.coordinator.policy.healing.health_checker import Examiner
+from cw_snapshot.coordinator.schedulers.node_state_files import Marks
 from cw_snapshot.coordinator.settings import Settings
 from tests.coordinator.policy.ward import Ward
 

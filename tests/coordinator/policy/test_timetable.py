@@ -10,9 +10,17 @@ from zoneinfo import ZoneInfo
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.policy.clocks import Now
-from cw_snapshot.coordinator.policy.cron import Cron
-from cw_snapshot.coordinator.policy.due import Outcome, Past, Timing, Watched, Why, after_boot, cut_off
+from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.policy.schedule.cron import Cron
+from cw_snapshot.coordinator.policy.schedule.due import (
+    Outcome,
+    Past,
+    Timing,
+    Watched,
+    Why,
+    after_boot,
+    cut_off,
+)
 from cw_snapshot.coordinator.policy.timetable import Start, Timetable
 from tests.coordinator.policy.world import BEGIN, World, jobs
 

@@ -9,18 +9,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
-from cw_snapshot.coordinator.lead.stragglers import Verdict
-from cw_snapshot.coordinator.policy.case import Case, Shared
-from cw_snapshot.coordinator.policy.charts import Charts
-from cw_snapshot.coordinator.policy.clocks import Now
-from cw_snapshot.coordinator.policy.commands import Ended
-from cw_snapshot.coordinator.policy.examining import Findings, Pulse
-from cw_snapshot.coordinator.policy.moving import Moving
-from cw_snapshot.coordinator.policy.reading import parse_policy
-from cw_snapshot.coordinator.policy.recovering import Recovering
-from cw_snapshot.coordinator.policy.rules import Rules, rules_of
-from cw_snapshot.coordinator.policy.symptoms import Symptom
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator.diagnostics.stragglers import Verdict
+from cw_snapshot.coordinator.policy.config.parser import parse_policy
+from cw_snapshot.coordinator.policy.config.rules import Rules, rules_of
+from cw_snapshot.coordinator.policy.healing.health_checker import Findings, Pulse
+from cw_snapshot.coordinator.policy.healing.health_issues import Symptom
+from cw_snapshot.coordinator.policy.healing.migration import Moving
+from cw_snapshot.coordinator.policy.healing.recovery import Recovering
+from cw_snapshot.coordinator.policy.healing.state_store import Charts
+from cw_snapshot.coordinator.policy.healing.supervisor import Case, Shared
+from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.policy.subprocesses import Ended
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 
 RECOVERED = {
     "recovered": True, "snapshot": "S", "level": "durable", "proofs": {}, "trees": [],

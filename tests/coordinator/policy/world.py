@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from heapq import heappop, heappush
 
-from cw_snapshot.coordinator.policy.clocks import Now
-from cw_snapshot.coordinator.policy.due import Outcome, Timing, Watched, Why
+from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.policy.schedule.due import Outcome, Timing, Watched, Why
 from cw_snapshot.coordinator.policy.timetable import Start, Timetable
 
 BEGIN = 1_767_225_600.0

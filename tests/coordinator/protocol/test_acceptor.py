@@ -17,9 +17,10 @@ import grpc
 import pytest
 
 from cw_snapshot.coordinator.cache import peers
-from cw_snapshot.coordinator.cache.shelves import Cache
-from cw_snapshot.coordinator.node import link_probe, server
-from cw_snapshot.coordinator.protocol import acceptor, page_link
+from cw_snapshot.coordinator.cache.node_cache import Cache
+from cw_snapshot.coordinator.node import server
+from cw_snapshot.coordinator.node.monitoring import link_probe
+from cw_snapshot.coordinator.protocol import acceptor, page_stream
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
 from cw_snapshot.coordinator.protocol.tls import Identity
 from cw_snapshot.coordinator.settings import Settings
@@ -94,20 +95,20 @@ def test_the_address_with_the_most_clients_makes_room() -> None:
 
 
 def test_a_move(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(page_link, "HANDSHAKE", NEVER)
+    monkeypatch.setattr(page_stream, "HANDSHAKE", NEVER)
     key, patient = os.urandom(32), timedelta(seconds=30)
-    with closing(page_link.PageSender(HOST, key)) as sender, silent(sender.port) as crowd:
+    with closing(page_stream.PageSender(HOST, key)) as sender, silent(sender.port) as crowd:
         with ThreadPoolExecutor(1) as aside:
             accepted = aside.submit(sender.accept, patient)
-            page_link.PageReceiver(HOST, print, lambda _: None).dial(sender.port, key, patient)
+            page_stream.PageReceiver(HOST, print, lambda _: None).dial(sender.port, key, patient)
             accepted.result()
         assert sender.probe() > 0
         await_end(crowd[-1])
 
 
 def test_a_move_that_nobody_joins() -> None:
-    sender = page_link.PageSender(HOST, bytes(32))
-    with closing(sender), silent(sender.port, 1), pytest.raises(page_link.PageLinkError, match="timed out"):
+    sender = page_stream.PageSender(HOST, bytes(32))
+    with closing(sender), silent(sender.port, 1), pytest.raises(page_stream.PageLinkError, match="timed out"):
         sender.accept(timedelta(seconds=0.1))
 
 

@@ -17,9 +17,9 @@ import pytest
 
 from cw_snapshot.coordinator.node import lease_witness
 from cw_snapshot.coordinator.node.lease_witness import Witness, book_of
-from cw_snapshot.coordinator.protocol import lease_rules, renewals
+from cw_snapshot.coordinator.protocol import lease_renewals, lease_rules
+from cw_snapshot.coordinator.protocol.lease_renewals import ASK, GRANT, Renewal
 from cw_snapshot.coordinator.protocol.lease_rules import Book, Lease, majority
-from cw_snapshot.coordinator.protocol.renewals import ASK, GRANT, Renewal
 
 TERM = 100.0
 
@@ -41,7 +41,7 @@ class World:
         self.events: list[tuple[float, int, Callable[[], Any]]] = []
         self.numbers = count(1)
         disk: dict[Path, Any] = {}
-        patch.setattr(renewals, "now", lambda: self.clock)
+        patch.setattr(lease_renewals, "now", lambda: self.clock)
         patch.setattr(lease_witness, "write_json", disk.__setitem__)
         patch.setattr(lease_witness, "read_json", disk.get)
         patch.setattr(lease_witness, "make_private", lambda _: None)
@@ -108,7 +108,7 @@ class World:
             self.after(TERM / 10, partial(self.renew, guard, patience))
 
     def granted(self, guard: Guard, datagram: bytes) -> None:
-        grant = renewals.checked(datagram, GRANT, lambda _: guard.lease.key)
+        grant = lease_renewals.checked(datagram, GRANT, lambda _: guard.lease.key)
         assert grant
         guard.granted[grant.witness] = max(grant.sent, guard.granted.get(grant.witness, 0))
         dies = guard.lease.deadline(guard.granted) / guard.rate

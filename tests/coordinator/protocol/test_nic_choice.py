@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.protocol.cut import Cut, Step
 from cw_snapshot.coordinator.protocol.nic_choice import NOT_YET, NicStep, NicsThenCut
+from cw_snapshot.coordinator.protocol.quiesce import Cut, Step
 
 NICS = ("eth0", "eth1", "eth2")
 Facts = dict[str, Any]

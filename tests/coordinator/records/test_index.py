@@ -14,25 +14,25 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.cli.known_names import Kind, known_names
-from cw_snapshot.coordinator.allocation import Ends
-from cw_snapshot.coordinator.lead.cluster_jobs import may_run
+from cw_snapshot.cli.manual.known_names import Kind, known_names
+from cw_snapshot.coordinator.cluster.jobs import may_run
 from cw_snapshot.coordinator.node.agent import Agent
-from cw_snapshot.coordinator.policy import finding
-from cw_snapshot.coordinator.policy.clocks import Now
+from cw_snapshot.coordinator.policy.jobs import discovery
+from cw_snapshot.coordinator.policy.schedule.clocks import Now
 from cw_snapshot.coordinator.protocol.epochs import Epochs
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.records.index import catching_up, entries
-from cw_snapshot.coordinator.records.jobs import JobRecord, JobStore, new_record, tree_store
-from cw_snapshot.coordinator.records.ledger import PROMISE
-from cw_snapshot.coordinator.records.own_jobs import OwnJobs, running_jobs_of
-from cw_snapshot.coordinator.records.standbys import Standbys
+from cw_snapshot.coordinator.records.index import backfill, entries
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.decision_log import PROMISE
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record, tree_store
+from cw_snapshot.coordinator.records.jobs.standbys import Standbys
+from cw_snapshot.coordinator.records.jobs.user_view import OwnJobs, running_jobs_of
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.slurm_allocation import Ends
 from cw_snapshot.coordinator.state import StateDamagedError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import Launched
-from tests.coordinator.lead.test_cluster_jobs import IDLE, cluster
+from tests.coordinator.cluster.test_jobs import IDLE, cluster
 
 _HOOKS: list[Callable[[str, str], None]] = []
 
@@ -104,10 +104,10 @@ def test_ended_jobs_are_read_once(tmp_path: Path) -> None:
         agent, seen = Agent("n1", Settings(state)), list[tuple[str, str]]()
 
         def read() -> None:
-            assert [job.id for job in finding.running_jobs(Settings(state), Now.read(), print, Ends())] == [
+            assert [job.id for job in discovery.running_jobs(Settings(state), Now.read(), print, Ends())] == [
                 "runs"
             ]
-            assert [job.id for job in finding.movable_jobs(Settings(state), {})] == ["tree-runs"]
+            assert [job.id for job in discovery.movable_jobs(Settings(state), {})] == ["tree-runs"]
             assert agent.describe(wire.DescribeRequest(job="runs")).running_jobs == ["runs", "tree-runs"]
             assert running(OwnJobs(state, 0)) == ["runs"]
             assert running_jobs_of(state, "uid:0") == {"runs", "tree-runs"}
@@ -206,7 +206,7 @@ def test_what_leaves_the_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 
     # Without any reader, too.
     store = JobStore(tmp_path)
-    for module in (entries, catching_up):
+    for module in (entries, backfill):
         monkeypatch.setattr(module, "RECENT", 3)
     for number in range(12):
         store.next_incarnation(f"job-{number}")
@@ -230,7 +230,7 @@ def test_a_job_on_nodes_leaves_when_all_say_that_it_has_ended(tmp_path: Path) ->
     assert jobs.active() == [job], "its trees may be about to start"
     may_run(jobs, job, nodes, print)
     assert jobs.active() == []
-    assert [one.id for one in finding.movable_jobs(Settings(tmp_path), {}, ["job"])] == ["job"]
+    assert [one.id for one in discovery.movable_jobs(Settings(tmp_path), {}, ["job"])] == ["job"]
 
 
 @pytest.mark.parametrize(

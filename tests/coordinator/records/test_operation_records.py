@@ -10,8 +10,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.records.jobs import JobNotFoundError, JobStore
-from cw_snapshot.coordinator.records.operation_expiry import to_forget
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError, JobStore
 from cw_snapshot.coordinator.records.operation_records import (
     JobIsRestoredError,
     OperationNotFoundError,
@@ -22,6 +21,7 @@ from cw_snapshot.coordinator.records.operation_records import (
     standing,
     summary,
 )
+from cw_snapshot.coordinator.records.operations.expiry import to_forget
 from cw_snapshot.coordinator.records.requester import who, who_text
 from cw_snapshot.snapshot.kernel import procfs
 

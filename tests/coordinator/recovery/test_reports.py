@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 import pytest
 
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, Stopwatch
-from cw_snapshot.coordinator.recovery.steps import USUAL
-from tests.coordinator.recovery.test_losses import JOB, commit
+from cw_snapshot.coordinator.recovery.step_numbers import USUAL
+from tests.coordinator.recovery.test_lost_trees import JOB, commit
 
 
 @pytest.mark.parametrize(

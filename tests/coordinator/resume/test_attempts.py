@@ -17,8 +17,11 @@ from cw_snapshot.coordinator.resume.attempts import (
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.state import StateDamagedError
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.storage.commit import SnapshotRef, encode_commit
-from cw_snapshot.storage.directory import DirectoryBackend
+from cw_snapshot.storage.backends.directory import DirectoryBackend
+from cw_snapshot.storage.catalog.bad_marks import bad_snapshots, mark_bad, unmark
+from cw_snapshot.storage.catalog.pins import pin, unpin
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.catalog.retention import RetentionPolicy
 from cw_snapshot.storage.errors import (
     ChunkMissingError,
     IndexDamagedError,
@@ -27,10 +30,7 @@ from cw_snapshot.storage.errors import (
     StoreFullError,
     UnsupportedFormatError,
 )
-from cw_snapshot.storage.marks import bad_snapshots, mark_bad, unmark
-from cw_snapshot.storage.pins import pin, unpin
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.retention import RetentionPolicy
+from cw_snapshot.storage.format.commit import SnapshotRef, encode_commit
 
 
 class DamagedError(CwError):

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.lead.reports import TakeReport
-from cw_snapshot.coordinator.lead.requests import TakeRequest
-from cw_snapshot.coordinator.node.start import StartRequest
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob, JobRecords
+from cw_snapshot.coordinator.node.jobs.start import StartRequest
+from cw_snapshot.coordinator.operations.requests import TakeRequest
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.resume import supervised
-from cw_snapshot.coordinator.resume.supervised_nodes import OnNodes
+from cw_snapshot.coordinator.resume.supervised_cluster import OnNodes
 from cw_snapshot.coordinator.settings import Settings
 
 

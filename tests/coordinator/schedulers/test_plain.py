@@ -8,11 +8,11 @@ import time
 
 import pytest
 
-from cw_snapshot.coordinator.ownership import UntrustedPathError
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
 from cw_snapshot.coordinator.schedulers.plain import NodeOutOfServiceError
 from cw_snapshot.coordinator.settings import Settings, SettingsError
+from cw_snapshot.coordinator.trusted_paths import UntrustedPathError
 
 
 def scheduler(folder, **keys):

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.records.cluster_records import ClusterJob
-from cw_snapshot.coordinator.schedulers import scheduler_of, slurm_client, slurm_start
-from cw_snapshot.coordinator.schedulers.slurm_facts import (
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.schedulers import scheduler_of, slurm_client, slurm_start_check
+from cw_snapshot.coordinator.schedulers.slurm_output import (
     parse_configuration,
     parse_cpus,
     parse_job,
@@ -154,7 +154,7 @@ def test_damaged_output(at, lost, noise):
 def test_what_an_allocation_does_not_cover(monkeypatch):
     def evidence(nodes, cpus):
         monkeypatch.setattr(slurm_client, "cpus_of", lambda _: cpus)
-        return [finding.evidence for finding in slurm_start.findings("7", nodes)]
+        return [finding.evidence for finding in slurm_start_check.findings("7", nodes)]
 
     monkeypatch.setenv("PATH", "/nonexistent")
     assert "squeue: No such file" in evidence("ab", 12)[0]

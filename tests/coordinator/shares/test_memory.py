@@ -12,16 +12,16 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.node.storing import tree_writer
+from cw_snapshot.coordinator.node.operations.upload import tree_writer
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares import writer as sharing
 from cw_snapshot.coordinator.shares.memory import Claim, MemoryShare, allowance
 from cw_snapshot.snapshot import work_folder
-from cw_snapshot.storage.broker import LocalBroker
-from cw_snapshot.storage.memory import BytesSource
-from cw_snapshot.storage.repository import Repository
-from cw_snapshot.storage.urls import open_backend
-from cw_snapshot.storage.writer import WriterSizes
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.read.bytes_streams import BytesSource
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.writer import WriterSizes
 from tests.engine import eventually
 
 MACHINE, MIB = {"machine": 1200}, 1 << 20

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cw_snapshot.coordinator.standby import peers, saving
+from cw_snapshot.coordinator.standby import on_notice, peers
 from cw_snapshot.coordinator.standby.request import MESSAGE, parse
 from cw_snapshot.errors import LimitError
 from cw_snapshot.snapshot.native import program
@@ -133,10 +133,10 @@ def test_the_agent_tries_again_while_another_is_full_or_away(monkeypatch, tree):
         return answer
 
     monkeypatch.setattr(peers, "pass_notice", ask)
-    monkeypatch.setattr(saving, "_take", ask)
-    monkeypatch.setattr(saving, "_runs", lambda _: bool(answers))
-    monkeypatch.setattr(saving, "send", lambda _, word: sent.append(word))
+    monkeypatch.setattr(on_notice, "_take", ask)
+    monkeypatch.setattr(on_notice, "_runs", lambda _: bool(answers))
+    monkeypatch.setattr(on_notice, "send", lambda _, word: sent.append(word))
     monkeypatch.setattr(time, "sleep", lambda _: None)
     request = SimpleNamespace(tree=tree, grace=timedelta(hours=1), number=0)
-    saving.save(SimpleNamespace(request=request, tell=print, connection=None))
+    on_notice.save(SimpleNamespace(request=request, tell=print, connection=None))
     assert (answers, sent) == ([], ["done"])

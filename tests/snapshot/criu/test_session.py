@@ -11,7 +11,7 @@ import pytest
 
 from cw_snapshot.snapshot.criu.binary import rpc
 from cw_snapshot.snapshot.criu.session import CriuDiedError, CriuSession
-from cw_snapshot.snapshot.dump_session import DumpSession
+from cw_snapshot.snapshot.take.dump_session import DumpSession
 
 SHORT = timedelta(milliseconds=50)
 

@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.descriptors import imaged, node, table
+from cw_snapshot.snapshot.descriptors import image_findings, node_findings, table
 from cw_snapshot.snapshot.descriptors.locks import Lock
 from cw_snapshot.snapshot.descriptors.needs import NodeNeeds
 from cw_snapshot.snapshot.descriptors.table import Seen, Type
-from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 
 PROJECT = Path(__file__).parents[3]
 
@@ -35,7 +35,7 @@ def test_the_documentation_has_exactly_these_rows() -> None:
 
 def test_every_type_of_criu_has_a_row() -> None:
     fields = images.message("fdinfo", "file_entry").DESCRIPTOR.fields
-    assert {field.name for field in fields if field.message_type} == set(imaged.ROWS)
+    assert {field.name for field in fields if field.message_type} == set(image_findings.ROWS)
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_any_pipe_image_is_read_or_refused(tmp_path_factory: pytest.TempPathFact
 
 
 def test_too_few_huge_pages() -> None:
-    (finding,) = node.findings(NodeNeeds(huge_pages=[{"exponent": 21, "bytes": 1 << 50}]), ROOT)
+    (finding,) = node_findings.findings(NodeNeeds(huge_pages=[{"exponent": 21, "bytes": 1 << 50}]), ROOT)
     assert (finding.code, finding.evidence.partition(",")[0]) == (
         "huge-pages",
         f"{1 << 29} of 2048 KiB needed",

@@ -11,9 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.files.areas import Areas
-from cw_snapshot.snapshot.files.carried import CarriedBytes
-from cw_snapshot.snapshot.files.changes_format import (
+from cw_snapshot.snapshot.files.container.areas import Areas
+from cw_snapshot.snapshot.files.container.changes_format import (
     ChangesUnreadableError,
     Entry,
     Type,
@@ -21,6 +20,7 @@ from cw_snapshot.snapshot.files.changes_format import (
     encode,
     streams_of,
 )
+from cw_snapshot.snapshot.files.contents import CarriedBytes
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 
 GOLDEN = Path(__file__).with_name("changes-1.jsonl").read_bytes()

@@ -17,17 +17,17 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.snapshot.files.carried import CarriedBytes
-from cw_snapshot.snapshot.files.choices import with_choices
+from cw_snapshot.snapshot.files.contents import CarriedBytes
 from cw_snapshot.snapshot.files.kinds import Kind, kind_of
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.rules import Act, FileNow, FilePolicy, decide
-from cw_snapshot.snapshot.files.survey import decide_all
-from cw_snapshot.snapshot.files.use import remembered, temporary
-from cw_snapshot.snapshot.files.use.temporary import TemporaryFolders
-from cw_snapshot.snapshot.kernel.trusted_paths import ROOT
-from cw_snapshot.snapshot.move.files import ArrivingFiles
-from tests.snapshot.files.test_rules import CHANGES, GONE, GROWN, OVERWRITTEN, RECORDS, WRITE
+from cw_snapshot.snapshot.files.restore.comparison import decide_all
+from cw_snapshot.snapshot.files.restore.rules import Act, FileNow, FilePolicy, decide
+from cw_snapshot.snapshot.files.restore.suggestions import with_choices
+from cw_snapshot.snapshot.files.take import memory_search, temporary_folders
+from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolders
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+from cw_snapshot.snapshot.migration.target_files import ArrivingFiles
+from tests.snapshot.files.restore.test_rules import CHANGES, GONE, GROWN, OVERWRITTEN, RECORDS, WRITE
 
 AT_END = replace(WRITE, size=8192, pos=8192)
 IN_PLACE = replace(AT_END, flags=os.O_RDWR, pos=0)
@@ -131,7 +131,7 @@ def test_the_memory_of_a_job_tells_its_folders_from_a_neighbour_s(top: Path) -> 
         search, held = folders(top), [f"{top}/scratch/worker.dirlock"]
         for pids in ([job.pid], []):  # the pause of a move has no time for a second search
             assert {(p.path, p.guessed) for p in search.find(held, pids)} == {(path, False) for path in own}
-        assert remembered.search([job.pid], [Path(other).name], budget=4096) == (set(), False)
+        assert memory_search.search([job.pid], [Path(other).name], budget=4096) == (set(), False)
         job.communicate("\n")
     assert {(p.path, p.guessed) for p in folders(top).find([], [])} == {(own[0], True), (other, True)}
 
@@ -147,7 +147,7 @@ def test_links_old_folders_and_other_users_folders_are_left_out(top: Path) -> No
 
 
 def test_the_search_of_a_crowded_folder_ends_and_says_so(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(temporary, "MOST_NAMES", 50)
+    monkeypatch.setattr(temporary_folders, "MOST_NAMES", 50)
     for _ in range(20):
         tempfile.mkdtemp(dir=top)
     search = folders(top)

@@ -14,16 +14,15 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.describe import RootFacts
-from cw_snapshot.snapshot.files import evidence
-from cw_snapshot.snapshot.files.carried import CarriedBytes, devices_below
+from cw_snapshot.snapshot.files.contents import CarriedBytes, devices_below
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.rules import Act, FilePolicy
-from cw_snapshot.snapshot.files.survey import decide_all
-from cw_snapshot.snapshot.files.written import choice, times
-from cw_snapshot.snapshot.files.written.ahead import LargeFiles
+from cw_snapshot.snapshot.files.restore.comparison import decide_all
+from cw_snapshot.snapshot.files.restore.rules import Act, FilePolicy
+from cw_snapshot.snapshot.files.take import copy_selection, file_capture, mtimes
+from cw_snapshot.snapshot.files.take.large_files import LargeFiles
+from cw_snapshot.snapshot.metadata.describe import RootFacts
 from cw_snapshot.snapshot.preflight import restorability
-from tests.snapshot.files.test_evidence import ROOT, completed, content, record
+from tests.snapshot.files.take.test_file_capture import ROOT, completed, content, record
 
 MIB = 1 << 20
 TICK = 0.03
@@ -51,7 +50,7 @@ def update(path: Path) -> None:
 
 
 def taken(path: Path, *flags: int, meanwhile: Callable[[Path], None] = lambda _: None) -> list[FileRecord]:
-    stopped = evidence.at_stop([record(path, one, id=n) for n, one in enumerate(flags)], ROOT, set())
+    stopped = file_capture.at_stop([record(path, one, id=n) for n, one in enumerate(flags)], ROOT, set())
     meanwhile(path)
     return completed(stopped)
 
@@ -109,8 +108,8 @@ def test_a_write_that_gets_the_same_time_is_not_missed(lasting: Path) -> None:
 
 
 def test_times_of_whole_seconds_need_a_second_to_pass() -> None:
-    assert times.is_past(7 * times.SECOND + 1, 7 * times.SECOND + times.SECOND // 2)
-    assert not times.is_past(7 * times.SECOND, 7 * times.SECOND + times.SECOND // 2)
+    assert mtimes.is_past(7 * mtimes.SECOND + 1, 7 * mtimes.SECOND + mtimes.SECOND // 2)
+    assert not mtimes.is_past(7 * mtimes.SECOND, 7 * mtimes.SECOND + mtimes.SECOND // 2)
 
 
 @pytest.mark.parametrize(
@@ -130,8 +129,8 @@ def test_a_store_to_a_dirty_page_is_not_missed(lasting: Path, protected: bool) -
         time.sleep(TICK)
         if protected:
             large.protect({str(path)})
-        records = completed(evidence.at_stop([record(path, 0)], ROOT, {str(path)}, large=large))
-        known = path.stat().st_dev in devices_below(ROOT, times.PROTECTING)
+        records = completed(file_capture.at_stop([record(path, 0)], ROOT, {str(path)}, large=large))
+        known = path.stat().st_dev in devices_below(ROOT, mtimes.PROTECTING)
         assert (acts(records)[0] is Act.USE) == (protected and known)
         view[BETWEEN_SAMPLES] = 2
     assert acts(records) == [Act.REFUSE] * 2
@@ -143,14 +142,14 @@ def test_a_store_to_a_dirty_page_is_not_missed(lasting: Path, protected: bool) -
 def test_digests_that_older_versions_made_too_late(
     lasting: Path, name: str, sampled: bool, seconds: bool
 ) -> None:
-    (seen,) = evidence.at_stop([record(path := table(lasting, name), os.O_RDWR)], ROOT, set()).records
+    (seen,) = file_capture.at_stop([record(path := table(lasting, name), os.O_RDWR)], ROOT, set()).records
     old = replace(
-        seen, settled=False, sampled=sampled, digest=evidence.digest(path, seen.size, sampled=sampled)
+        seen, settled=False, sampled=sampled, digest=file_capture.digest(path, seen.size, sampled=sampled)
     )
     assert acts([old])[0] is Act.USE
     update(path)
-    late = evidence.digest(path, seen.size, sampled=sampled)
-    assert acts([replace(old, digest=late, mtime_ns=times.SECOND + (not seconds))]) == [Act.REFUSE] * 2
+    late = file_capture.digest(path, seen.size, sampled=sampled)
+    assert acts([replace(old, digest=late, mtime_ns=mtimes.SECOND + (not seconds))]) == [Act.REFUSE] * 2
 
 
 def test_what_can_t_be_rewound_without_a_copy_is_carried_first() -> None:
@@ -164,7 +163,9 @@ def test_what_can_t_be_rewound_without_a_copy_is_carried_first() -> None:
         file("db", 2, 2),
         file("db-wal", 2, 2),
     ]
-    chosen = {size: [r.path[3:] for r in choice.large(files, (), (), size * MIB)] for size in (0, 8, 10, 99)}
+    chosen = {
+        size: [r.path[3:] for r in copy_selection.large(files, (), (), size * MIB)] for size in (0, 8, 10, 99)
+    }
     assert chosen == {0: [], 8: ["out.tar"], 10: ["res.h5"], 99: ["res.h5", "out.tar"]}
 
 

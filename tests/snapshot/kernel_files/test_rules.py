@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.kernel.cgroups import Hierarchy
-from cw_snapshot.snapshot.kernel_files import held
-from cw_snapshot.snapshot.kernel_files.groups import Groups
-from cw_snapshot.snapshot.kernel_files.held import Held, Kind, kind_of
+from cw_snapshot.snapshot.kernel_files import open_files
+from cw_snapshot.snapshot.kernel_files.cgroup_files import Groups
+from cw_snapshot.snapshot.kernel_files.open_files import Held, Kind, kind_of
 from cw_snapshot.snapshot.kernel_files.rules import Act, decide
 
 TOP = "/sys/fs/cgroup"
@@ -77,7 +77,9 @@ def test_a_file_of_a_group(
     old: Groups, name: str, new: Groups, files: dict[str, str], becomes: str | None
 ) -> None:
     path = f"{TOP}/{name}"
-    (stored,) = held.of_metadata(held.to_metadata([Held(path, Kind.NODE, group=old.locate(path))]))
+    (stored,) = open_files.of_metadata(
+        open_files.to_metadata([Held(path, Kind.NODE, group=old.locate(path))])
+    )
     decision = decide(stored, Node(new, {f"{TOP}/{at}": text for at, text in files.items()}))
     results = {
         Act.OPEN: decision.path.removeprefix(f"{TOP}/"),

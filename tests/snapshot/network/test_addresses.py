@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.network.addresses import AddressMap, from_words, pair, rewrite, to_words
-from cw_snapshot.snapshot.network.old_addresses import rules
+from cw_snapshot.snapshot.network.translation.old_addresses import rules
 
 addresses = st.ip_addresses()
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from cw_snapshot.snapshot.network import route_records
-from cw_snapshot.snapshot.network.route_records import Flow, Record
 from cw_snapshot.snapshot.network.routes import switched
+from cw_snapshot.snapshot.network.translation import route_records
+from cw_snapshot.snapshot.network.translation.route_records import Flow, Record
 
 GOLDEN = Path(__file__).with_name("golden")
 FLOW = Flow("tcp", "10.0.0.1", 1, "10.0.0.2", 2)

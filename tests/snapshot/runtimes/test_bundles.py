@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.errors import UsageError
-from cw_snapshot.snapshot.runtimes import bundles, facts, finding
+from cw_snapshot.snapshot.runtimes import bundles, container_details, lookup
 
 NOTES = {
     "io.container.manager": "cri-o",
@@ -41,14 +41,17 @@ def test_the_monitor_decides_what_is_a_pod(runtime, name, options, expected):
 @pytest.mark.parametrize("text", ["", "pod", "/pod", "team/", "a/b/c/d"])
 def test_a_pod_needs_its_namespace(text):
     with pytest.raises(UsageError):
-        finding.by_pod(text)
+        lookup.by_pod(text)
 
 
 def test_a_mapped_user_counts_as_the_hosts():
     ranges = [{"containerID": 0, "hostID": 7, "size": 1}, {"containerID": 1, "hostID": 5000, "size": 100}]
-    assert facts.host_uid({"process": {"user": {"uid": 1}}, "linux": {"uidMappings": ranges}}) == 5000
+    assert (
+        container_details.host_uid({"process": {"user": {"uid": 1}}, "linux": {"uidMappings": ranges}})
+        == 5000
+    )
 
 
 def test_unlimited_is_no_limit():
     resources = {"memory": {"limit": -1}, "cpu": {"quota": 75_000, "period": 50_000}, "pids": {"limit": 0}}
-    assert facts.limits({"linux": {"resources": resources}}) == {"cpus": 1.5}
+    assert container_details.limits({"linux": {"resources": resources}}) == {"cpus": 1.5}

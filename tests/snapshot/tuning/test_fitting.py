@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.tuning.fitting import fit
-from cw_snapshot.snapshot.tuning.policies import BIND
+from cw_snapshot.snapshot.tuning.numa_policies import BIND
 from cw_snapshot.snapshot.tuning.records import Allocation, Policy, Process, Range, Threads, Tuning
 
 

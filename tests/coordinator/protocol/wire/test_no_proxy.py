@@ -9,7 +9,7 @@ from datetime import timedelta
 import grpc
 import pytest
 
-from cw_snapshot.coordinator.lead.cluster import AgentClient, NodeUnreachableError
+from cw_snapshot.coordinator.cluster.agents import AgentClient, NodeUnreachableError
 from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
 
 

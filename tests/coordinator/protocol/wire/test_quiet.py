@@ -9,7 +9,7 @@ import pytest
 
 _SERVER_STOPS_IN_A_CALL = """
 import concurrent.futures, os, grpc
-from cw_snapshot.coordinator.lead.cluster import AgentClient
+from cw_snapshot.coordinator.cluster.agents import AgentClient
 
 client = AgentClient("n1", "127.0.0.1:0", grpc.ssl_channel_credentials())  # never connects
 print(os.environ.get("GRPC_VERBOSITY"))

@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.protocol.wire.broker import BrokerGoneError, WireBr
 from cw_snapshot.coordinator.protocol.wire.frames import Frames
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import ExitCode, InternalError
-from cw_snapshot.storage.chunkids import ID_BYTES
+from cw_snapshot.storage.format.chunk_ids import ID_BYTES
 from cw_snapshot.storage.interfaces import Claim
 
 PROTO = Path(__file__).parents[4] / "coordinator" / "protocol" / "wire"

@@ -1,0 +1,316 @@
+"""What all commands share: context, help with exit status, output in text or JSON, errors."""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.cli.base.streams import Output
+from cw_snapshot.cli.base.tables import printable
+from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.settings import Settings, load_settings
+from cw_snapshot.coordinator.state import make_private, require_root
+from cw_snapshot.coordinator.state_permissions import secure_state_dir
+from cw_snapshot.errors import CwError, ExitCode, InternalError, UsageError
+from cw_snapshot.errors.base import EXIT_MEANING
+from cw_snapshot.storage.format.compression import Compression
+from cw_snapshot.storage.given_path import given_path
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.agents import Cluster
+    from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+    from cw_snapshot.storage.catalog.repository import Repository
+
+# gRPC, numpy and cryptography take three quarters of the startup time, so commands import them lazily.
+
+
+@contextmanager
+def importing() -> Iterator[None]:
+    """For the large imports that a command's help must not pay for. As in cli/entry.py, an interrupt waits
+    for their end, and the garbage collector never searches what they made."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+@dataclass(slots=True)
+class Context:
+    """What every command gets: settings, and the resources they name."""
+
+    settings: Settings
+    json: bool = False
+    config: Path | None = None
+    """The configuration file that was named instead of the usual one."""
+
+    def store(self) -> JobRecords:
+        from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+        from cw_snapshot.coordinator.records.jobs.user_view import OwnJobs
+
+        require_root()
+        secure_state_dir(make_private(self.settings.state_dir))
+        if (uid := caller_context.ordinary_user()) is not None:
+            return OwnJobs(self.settings.state_dir, uid)
+        return JobRecords(self.settings.state_dir)
+
+    def repository(self) -> Repository:
+        from cw_snapshot.cli.base.passphrases import ask_passphrase, can_ask
+        from cw_snapshot.coordinator.open_repository import open_repository
+        from cw_snapshot.coordinator.records import audit
+        from cw_snapshot.coordinator.records.user_repository import OwnSnapshots
+        from cw_snapshot.storage.errors import KeyNeededError
+
+        require_root()
+        try:
+            repository = open_repository(self.settings)
+        except KeyNeededError:
+            if not can_ask():
+                raise
+            repository = open_repository(self.settings, [ask_passphrase(str(self.settings.repository))])
+        if (uid := caller_context.ordinary_user()) is not None:
+            repository = OwnSnapshots(repository, uid)
+        repository.warn = lambda problem: note(f"warning: {problem}")
+        return audit.watch(self.settings, repository)
+
+    def cluster(self) -> Cluster:
+        from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
+
+        require_root()
+        if self.settings.cluster is None:
+            raise NoClusterError()
+        return Cluster.load(self.settings.cluster)
+
+    def emit(self, name: str, document: Mapping[str, Any], text: Callable[[], None]) -> None:
+        """Print a result that the exit status also conveys: one JSON document, or what `text` prints."""
+        self.only_report()
+        self.answer(name, document, text)
+
+    def hand_over(self, result: object) -> None:
+        """Set what a caller of the Python API gets, in place of the document printed before."""
+        if (output := click.get_current_context().find_object(Output)) is not None:
+            output.result = result
+
+    def only_report(self) -> None:
+        """Mark the output as safe to lose, because the exit status conveys the same."""
+        if (output := click.get_current_context().find_object(Output)) is not None:
+            output.reports = True
+
+    def answer(self, name: str, document: Mapping[str, Any], text: Callable[[], None]) -> None:
+        """Print what was asked for: the command fails when that can't be written."""
+        self.hand_over(document)
+        if self.json:
+            click.echo(json.dumps({"schema": f"cw-snapshot/{name}/1", **document}, indent=1))
+        else:
+            text()
+
+
+def note(message: str) -> None:
+    """Print a status message on stderr. A failed write does not stop the work."""
+    click.echo(_printable_lines(message), err=True)
+
+
+def warn_of_conditions(repository: Repository) -> None:
+    """Warn that the repository's store ignores conditional writes."""
+    if not repository.config.conditional_writes:
+        note(
+            "warning: this store ignores If-None-Match: snapshots are safe only as long as one command "
+            "at a time writes to this repository"
+        )
+
+
+def _printable_lines(text: str) -> str:
+    return "\n".join(map(printable, text.split("\n")))
+
+
+class Command(click.Command):
+    """A command whose help ends with its exit status."""
+
+    exit_codes: Sequence[ExitCode] = ()
+    meanings: Mapping[ExitCode, str] = EXIT_MEANING
+
+    def exit_statuses(self) -> list[tuple[str, str]]:
+        codes = sorted({ExitCode.OK, ExitCode.INTERNAL, ExitCode.USAGE, *self.exit_codes})
+        return [(str(int(code)), self.meanings[code]) for code in codes]
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("EXIT STATUS"):
+            formatter.write_dl(self.exit_statuses())
+        super().format_epilog(ctx, formatter)
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        given = list(args)
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            word = next((w for w in given if w.startswith(error.option_name)), "").partition("=")[0]
+            if error.option_name.startswith("--") or len(word) <= len(error.option_name):
+                raise
+            # `-job-id` was read as `-j`.
+            known = [name for option in self.params for name in option.opts]
+            raise click.NoSuchOption(word, possibilities=known, ctx=error.ctx) from error
+
+    def invoke(self, ctx: click.Context) -> Any:
+        if not gc.isenabled():  # by cli/entry.py
+            gc.freeze()
+            gc.enable()
+        # Interrupts that cli/entry.py deferred arrive here as KeyboardInterrupt.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+        return super().invoke(ctx)
+
+
+def command(
+    name: str,
+    *codes: ExitCode,
+    cls: type[Command] = Command,
+    meanings: Mapping[ExitCode, str] | None = None,
+    **attributes: Any,
+) -> Callable[[Callable[..., Any]], Command]:
+    """Decorator of a command function; `codes` are the exit codes beyond 0, 1, 2 and 9, `meanings`
+    what some of them mean for it in particular."""
+
+    def decorate(function: Callable[..., Any]) -> Command:
+        made = click.command(name, cls=cls, **attributes)(function)
+        made.exit_codes = (*codes, ExitCode.NOT_PERMITTED)
+        made.meanings = {**EXIT_MEANING, **(meanings or {})}
+        return made
+
+    return decorate
+
+
+def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Flags that override settings, and --json. They arrive in the command as a :class:`Context`."""
+    known: dict[str, Callable[[Callable[..., Any]], Callable[..., Any]]] = {
+        "repository": click.option(
+            "--repo", "repository", metavar="URL", help="The repository: a path or s3://BUCKET/PREFIX."
+        ),
+        "passphrase_file": click.option(
+            "--passphrase-file",
+            metavar="FILE",
+            help="File with the passphrase of an encrypted repository.",
+        ),
+        "key_file": click.option("--key-file", metavar="FILE", help="Key file of an encrypted repository."),
+        "max_pause": click.option(
+            "--max-pause",
+            metavar="DURATION",
+            help="Abort rather than pause the job for longer (5s, and 1s for every 1,000 sockets).",
+        ),
+        "carry_size": click.option(
+            "--carry-size", metavar="SIZE", help="Carry large written files up to this total (32M)."
+        ),
+        "threads": click.option("--threads", type=int, help="Threads that read, compress and store."),
+        "trust": click.option(
+            "--trust",
+            is_flag=True,
+            default=None,
+            help="Restore setuid files too, and uids or capabilities that the job's owner lacks.",
+        ),
+        "limit_memory": click.option(
+            "--limit-memory", metavar="SIZE", help="Memory for buffers (a quarter of what is available)."
+        ),
+        "compression": click.option(
+            "--compression",
+            type=click.Choice([choice.value for choice in Compression]),
+            help="Store quickly, or as little as possible (auto: by how fast the store is).",
+        ),
+    }
+
+    if "repository" in names:
+        names = (*names, "passphrase_file", "key_file")
+
+    def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+        def with_context(**values: Any) -> Any:
+            overrides = {n: values.pop(n) for n in (*names, "state_dir")}
+            config = values.pop("config")
+            as_json = values.pop("json")
+            if (output := click.get_current_context().find_object(Output)) is not None:
+                output.as_json = as_json
+                if os.geteuid() != 0 and (status := _ask_agent(output)) is not None:
+                    return status
+            context = Context(load_settings(os.environ, overrides, config), as_json, config)
+            if os.geteuid() == 0:
+                secure_state_dir(context.settings.state_dir)
+            return function(context, **values)
+
+        with_context.__doc__ = function.__doc__
+        with_context.__click_params__ = getattr(function, "__click_params__", [])  # type: ignore[attr-defined]
+        wrapped: Callable[..., Any] = with_context
+        wrapped = click.option("--config", type=GivenPath(), help="Another configuration file.")(wrapped)
+        wrapped = click.option("--state-dir", type=GivenPath(), help="Another state directory.")(wrapped)
+        wrapped = click.option("--json", is_flag=True, help="Print one JSON document.")(wrapped)
+        for name in names:
+            wrapped = known[name](wrapped)
+        return wrapped
+
+    return decorate
+
+
+def _ask_agent(output: Output) -> int | None:
+    """Run an ordinary user's command through the agent; None if that is not possible."""
+    from cw_snapshot.cli.base import user_client, user_rules
+
+    words = arguments()
+    path = user_client.find_socket() if words and words[0] in user_rules.ALLOWED else None
+    return user_client.ask(path, words, output) if path else None
+
+
+def report_error(error: CwError, *, as_json: bool) -> int:
+    """Print an error and return its exit code."""
+    if as_json:
+        print_json_error(error)
+    note(f"cw-snapshot: {error}")
+    return int(error.exit_code)
+
+
+def print_json_error(error: CwError) -> None:
+    document = {
+        "schema": "cw-snapshot/error/1",
+        "code": error.code,
+        "exit_code": int(error.exit_code),
+        "message": error.message,
+        "evidence": error.evidence,
+        "fix": error.fix,
+    }
+    click.echo(json.dumps(document, indent=1))
+
+
+def absolute(path: str | Path) -> Path:
+    """Make a user-supplied path absolute."""
+    try:
+        return given_path(path).absolute()
+    except ValueError as error:
+        raise UsageError(what=str(error)) from error
+    except FileNotFoundError as error:
+        raise UsageError(what="the current folder does not exist any more; change to another") from error
+
+
+def unexpected(error: Exception) -> InternalError:
+    return InternalError(what=f"{type(error).__name__}: {error}")
+
+
+def wants_json(arguments: Iterable[str]) -> bool:
+    """Whether the command line asks for JSON, also when it could not be parsed."""
+    for argument in arguments:
+        if argument == "--":
+            return False
+        if argument == "--json":
+            return True
+    return False
+
+
+def arguments() -> list[str]:
+    return sys.argv[1:]

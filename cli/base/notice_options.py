@@ -1,0 +1,39 @@
+"""`--on-signal` and `--grace`, for commands that wait for a preemption notice."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from cw_snapshot.cli.base.command import note
+from cw_snapshot.coordinator.resume.preemption import Notice
+from cw_snapshot.errors import UsageError
+
+_GRACE = "30s"
+
+
+def notice_options(what: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Add the options; `what` describes the response to the signal."""
+
+    def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+        function = click.option(
+            "--grace",
+            metavar="DURATION",
+            help=f"With --on-signal: the time from the signal until the node is preempted ({_GRACE}).",
+        )(function)
+        return click.option("--on-signal", metavar="NAME", help=what)(function)
+
+    return decorate
+
+
+def notice_of(name: str | None, grace: str | None) -> Notice | None:
+    """Build the notice from the options and start listening for the signal."""
+    if name is None:
+        if grace is not None:
+            raise UsageError(what="--grace needs --on-signal")
+        return None
+    notice = Notice.parse(name, grace or _GRACE, note)
+    notice.listen()
+    return notice

@@ -1,0 +1,166 @@
+"""Options of commands that start a job: `run` and `resume-or-run`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from datetime import timedelta
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+import click
+
+from cw_snapshot.cli.base.command import Context, absolute, note
+from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.coordinator import caller_context, slurm_allocation
+from cw_snapshot.coordinator.node.jobs.secret_variables import withheld
+from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
+from cw_snapshot.coordinator.node.jobs.stdin import input_of
+from cw_snapshot.coordinator.records.jobs import start_findings
+from cw_snapshot.coordinator.records.jobs.local import check_identity, parse_labels
+from cw_snapshot.coordinator.settings import parse_duration, parse_variables
+from cw_snapshot.errors import UsageError
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.gpu.environment import for_snapshots, why_no_preload
+
+_OPTIONS = (
+    click.option("--job-id", required=True, help="The job's name, used to find its snapshots."),
+    click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", help="A label; may be repeated."),
+    click.option(
+        "--nproc-per-node",
+        type=click.IntRange(1, 4096),
+        help="Start this many ranks with RANK, LOCAL_RANK and WORLD_SIZE set.",
+    ),
+    click.option(
+        "--nodes",
+        type=NodeNames(),
+        metavar="A,B",
+        help="Run on these cluster nodes, one tree on each, in this order.",
+    ),
+    click.option(
+        "--lease",
+        metavar="DURATION",
+        help="With --nodes: a node that is cut off for this long kills its tree, so that the job can be "
+        "recovered without it.",
+    ),
+    click.option("--user", help="Run the job as this user."),
+    click.option(
+        "--pass-env",
+        multiple=True,
+        metavar="NAME",
+        help="Let the job inherit a variable that may open the store, or all that match: 'AWS_*'. "
+        "May be repeated.",
+    ),
+    click.option(
+        "--gpu",
+        is_flag=True,
+        help="The job uses NVIDIA GPUs: set the environment variables that its snapshots need, unless "
+        "already set. See docs/guides/gpu.md.",
+    ),
+    click.argument("cmd", nargs=-1, required=True, type=click.UNPROCESSED),
+)
+
+
+def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options. The command receives them as a :class:`StartRequest` and `nodes`."""
+
+    @wraps(function)
+    def with_request(
+        context: Context,
+        job_id: str,
+        labels: tuple[str, ...],
+        nproc_per_node: int | None,
+        user: str | None,
+        pass_env: tuple[str, ...],
+        gpu: bool,
+        lease: str | None,
+        cmd: tuple[str, ...],
+        **others: Any,
+    ) -> Any:
+        try:
+            passed = parse_variables(pass_env) if pass_env else context.settings.pass_env
+        except ValueError as error:
+            raise UsageError(what=f"--pass-env: {error}") from error
+        folder = Path()
+        if around := caller_context.surroundings:
+            user, folder = (
+                str(caller_context.ordinary_user()),
+                Path(f"/proc/self/fd/{around.folder}").readlink(),
+            )
+        request = StartRequest(
+            job=check_identity("job id", job_id),
+            command=cmd,
+            labels=parse_labels(labels),
+            nproc_per_node=nproc_per_node,
+            user=user,
+            folder=absolute(folder),
+            gpu=gpu,
+            stdin=input_of(),
+            pass_env=passed,
+            lease=None if lease is None else _term(lease, on_nodes=others["nodes"] is not None),
+            strict=context.settings.strict_start,
+            findings=_slurm_findings(context, others["nodes"]),
+        )
+        return function(context, request, **others)
+
+    made: Callable[..., Any] = with_request
+    for option in reversed(_OPTIONS):
+        made = option(made)
+    return made
+
+
+def _slurm_findings(context: Context, nodes: list[str] | None) -> list[Finding]:
+    number = slurm_allocation.labels_here({}, caller_environment()).get(slurm_allocation.JOB)
+    if not (nodes and number and context.settings.ask_slurm):
+        return []
+    from cw_snapshot.coordinator.schedulers import slurm_start_check
+
+    return slurm_start_check.findings(number, nodes)
+
+
+def _term(text: str, *, on_nodes: bool) -> timedelta:
+    if not on_nodes:
+        raise UsageError(what="--lease is for jobs on nodes of a cluster; give --nodes too")
+    try:
+        return parse_duration(text)
+    except ValueError as error:
+        raise UsageError(what=f"--lease: {error}") from error
+
+
+def _gpu_note(job: str, *, on_nodes: bool) -> str:
+    if on_nodes:
+        preload = "each node preloads libcwnccl.so if it can"
+    elif why := why_no_preload():
+        preload = f"no library is preloaded, so a job with NCCL can't be taken: {why}"
+    else:
+        preload = "libcwnccl.so is preloaded"
+    added = map("=".join, for_snapshots(job, 0, caller_environment()).items())
+    return " ".join(["set for snapshots of its GPUs:", *added, f"({preload})"])
+
+
+def tell_findings(job: str, findings: Iterable[Mapping[str, Any]]) -> None:
+    """Warn of what the record of a job that has just started keeps."""
+    for line in start_findings.warnings(job, findings):
+        note(line)
+
+
+def tell_start(request: StartRequest, *, on_nodes: bool) -> None:
+    """Report the variables set for a GPU job, and the variables and input that a job does not get."""
+    if dropped := withheld(caller_environment(), request.pass_env):
+        note(
+            f"note: job {request.job} does not get {', '.join(dropped)}, which may open the snapshot "
+            "store. If it needs them, give --pass-env NAME or --pass-env 'AWS_*'"
+        )
+    if odd := slurm_allocation.odd_variables(caller_environment()):
+        note(
+            f"warning: {', '.join(odd)} of job {request.job} is ignored: Slurm sets no such value. Policies "
+            "will lack its label or time limit"
+        )
+    if request.gpu:
+        note(_gpu_note(request.job, on_nodes=on_nodes))
+    lost = f"{request.stdin.file}, which the nodes may not have" if request.stdin.file else ""
+    if lost := request.stdin.lost or (lost if on_nodes else ""):
+        note(
+            f"warning: job {request.job} does not get the input of this command ({lost}); its stdin is "
+            "empty. On one node, you can pass a file with `< FILE`"
+        )

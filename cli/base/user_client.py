@@ -1,0 +1,124 @@
+"""An ordinary user's command: the agent runs it, and this side prints what comes back.
+
+Each packet is one byte that says what it is, and its data.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+import signal
+import socket
+import sys
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+
+from cw_snapshot.cli.base.command import print_json_error
+from cw_snapshot.cli.base.streams import Output, nobody_reads
+from cw_snapshot.cli.base.user_rules import Request
+from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, input_of
+from cw_snapshot.coordinator.node.local_socket import credentials
+from cw_snapshot.coordinator.resource_limits import callers_limits
+from cw_snapshot.coordinator.settings import USER_SOCKET, SettingsError, load_settings
+from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, warn
+from cw_snapshot.errors import CwError, ExitCode
+
+PACKET = 1 << 15
+"""Most bytes of data in one."""
+REQUEST, GO, INTERRUPT = b"q", b"g", b"i"
+STDOUT, STDERR, RESULT, STATUS = b"1", b"2", b"r", b"x"
+CHANGING = ("run", "take", "restore", "stop", "rm")
+"""Their output only confirms their exit status."""
+
+
+class NoAgentError(CwError):
+    """No agent answers at {path}: {why}. Without one, cw-snapshot must run as root.
+
+    Fix: use sudo, or ask an administrator to start `cw-snapshot agent --user-socket {path}`.
+    """
+
+    code = "no-agent"
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+class AgentHungUpError(CwError):
+    """The agent has hung up: it has ended, or can't serve more commands.
+
+    Fix: `cw-snapshot status` shows what became of a take or restore. Then try again.
+    """
+
+    code = "agent-hung-up"
+    exit_code = ExitCode.ABORTED
+
+
+def find_socket() -> Path | None:
+    """The agent's socket, if there is one."""
+    try:
+        path = load_settings(os.environ, {}).socket
+    except SettingsError:  # the file may be for root's eyes only
+        path = Path(os.environ.get("CW_SNAPSHOT_SOCKET", USER_SOCKET))
+    return path if os.path.lexists(path) else None
+
+
+def ask(path: Path, words: list[str], output: Output) -> int:
+    """Have the agent run a command; returns its exit status."""
+    environment = dict(os.environ)
+    if words[0] != "run":
+        environment = {k: v for k, v in environment.items() if k.startswith(("CW_SNAPSHOT_", "SLURM_"))}
+    elif input_of() != NO_INPUT:
+        warn("the job does not get the input of this command; its stdin is empty")
+    data = json.dumps(asdict(Request(words, environment, output.wanted))).encode()
+    output.reports = words[0] in (*CHANGING, "wait") and "--plan" not in words
+    # The agent reads the limits for a new job from this process.
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent, callers_limits():
+        try:
+            name = os.open(path, os.O_PATH)
+            agent.connect(f"/proc/self/fd/{name}")
+        except OSError as error:
+            raise NoAgentError(path=path, why=error.strerror) from error
+        if uid := os.fstat(name).st_uid or credentials(agent)[1]:
+            raise UntrustedPathError(path=path, why=f"uid {uid} listens there, and not root")
+        with suppress(ConnectionError):  # it has refused us, and may have said why
+            for at in range(0, len(data), PACKET):
+                agent.send(REQUEST + data[at : at + PACKET])
+            agent.send(GO)
+        _pass_signals_on(agent)
+        return _print_answer(agent, output)
+
+
+def _pass_signals_on(agent: socket.socket) -> None:
+    def interrupt(*_: object) -> None:
+        with suppress(OSError):
+            agent.send(INTERRUPT, socket.MSG_DONTWAIT)
+
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # nohup
+            signal.signal(number, interrupt)
+
+
+def _print_answer(agent: socket.socket, output: Output) -> int:
+    result = bytearray()
+    while True:
+        try:
+            packet = agent.recv(PACKET + 1)
+        except ConnectionResetError:  # comes once, ahead of the packets that are left
+            continue
+        kind, data = packet[:1], packet[1:]
+        if kind in (STDOUT, STDERR):
+            stream = (sys.stdout if kind == STDOUT else sys.stderr).buffer
+            stream.write(data)
+            stream.flush()
+            if nobody_reads() and not output.reports:
+                return 0
+        elif kind == RESULT:
+            result += data
+        elif kind == STATUS:
+            if result and (output.wanted or output.as_json):
+                output.result = pickle.loads(result)  # noqa: S301 (root wrote it)
+            if not output.wanted and isinstance(output.result, CwError):  # refused with its request unread
+                print_json_error(output.result)
+            return int(data)
+        else:
+            raise AgentHungUpError()

@@ -1,0 +1,57 @@
+"""The limits of the users' socket, and how a client is told of one."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Mapping
+from typing import Any
+
+from cw_snapshot.cli.base import user_client as packets
+from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.shares.connections import Limits
+from cw_snapshot.coordinator.shares.slots import Limit, RateLimiter
+from cw_snapshot.errors import CwError, LimitError
+
+LARGEST_REQUEST = 1 << 20
+UNREAD_SECONDS = 600.0
+"""How long a client may fetch none of its output: long enough for a pager."""
+WAITING = Limit(
+    "waiting commands of a user", 64, 256, "end a `wait`, `run --wait` or `logs -f`; their jobs run on."
+)
+COMMANDS, ALL_COMMANDS = 16, 128
+"""Of each other kind."""
+_KINDS = {"take": "`take`", "stop": "`stop`", "status": "`status` and `ps`", "other": "other"}
+
+
+def limits(settings: Settings) -> Limits:
+    kinds = {
+        kind: Limit(f"{name} commands of a user", COMMANDS, ALL_COMMANDS) for kind, name in _KINDS.items()
+    }
+    return Limits(kinds | {"waiting": WAITING}, refusal, RateLimiter("user_requests", settings.user_requests))
+
+
+def kind_of(command: str, values: Mapping[str, Any]) -> str:
+    """Which slots a command uses.
+
+    :param values: its options, by the names of their parameters.
+    """
+    if command == "wait" or values.get("wait_for_end") or values.get("following"):
+        return "waiting"
+    return "status" if command == "ps" else command if command in _KINDS else "other"
+
+
+def pickled(result: object) -> bytes:
+    """A result for the Python API. Clients of earlier releases could not unpickle a :class:`LimitError`."""
+    if isinstance(result, LimitError):
+        result = RemoteError(error_document(result), "the agent")
+    return pickle.dumps(result)
+
+
+def refusal(error: CwError) -> list[bytes]:
+    """A whole answer to a request that was not read. The client prints the result if it was given --json."""
+    return [
+        packets.RESULT + pickled(error),
+        packets.STDERR + f"cw-snapshot: {error}\n".encode(),
+        packets.STATUS + b"%d" % error.exit_code,
+    ]

@@ -1,0 +1,95 @@
+"""What an ordinary user may ask of the agent. Whatever is not listed here is for root."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+from cw_snapshot.coordinator.records.jobs.ids import NameNotYoursError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+
+ALLOWED = {
+    "run": "--job-id --label --nproc-per-node --pass-env --gpu --allow-io-uring --wait",
+    "take": "--stop --name --plan --gpu --max-pause --carry-size --compression",
+    "restore": "--files --plan",
+    "stop": "--grace",
+    "rm": "--job",
+    "ps": "--all",
+    "list": "",
+    "show": "--environment --secrets",
+    "logs": "--follow --tail --node",
+    "wait": "",
+    "status": "--all",
+}
+"""Commands, with their options besides --json."""
+
+
+class OnlyForRootError(CwError):
+    """Only root may use {what}.
+
+    Fix: do without it, or use sudo. docs/guides/users.md lists what the agent does for ordinary users.
+    """
+
+    code = "only-for-root"
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A user's command."""
+
+    words: list[str]
+    environment: dict[str, str]
+    wants_result: bool = False
+    """For the Python API."""
+
+    @classmethod
+    def parse(cls, data: bytes) -> Request:
+        """:raises UsageError: it is none."""
+        try:
+            request = cls(**json.loads(data))
+            texts = request.words + list(request.environment) + list(request.environment.values())
+            plain = b"\0" not in "".join(texts).encode(errors="surrogateescape")
+            if request.words and plain and not any("=" in name for name in request.environment):
+                return request
+        except (ValueError, TypeError, AttributeError, RecursionError):
+            pass
+        raise UsageError(what="the agent can't read this request; is it of another version?")
+
+
+def check(main: click.Group, words: Sequence[str], names: Sequence[str], *, nodes: bool) -> Mapping[str, Any]:
+    """Check a command line with the parser that will read it, but before any value is converted.
+    Returns the values of its options.
+
+    :param names: what the user's job ids and snapshot names may begin with, before a dot.
+    :param nodes: the setting `user_nodes`.
+    :raises CwError: it is not allowed.
+    """
+    name = words[0]
+    if name not in ALLOWED or not (command := main.get_command(click.Context(main), name)):
+        raise OnlyForRootError(what=f"the command {name!r}")
+    parser = command.make_parser(click.Context(command, **command.context_settings))
+    try:
+        values, _, given = parser.parse_args(list(words[1:]))
+    except click.ClickException as error:
+        raise UsageError(what=error.format_message()) from error
+    allowed = {"--json", *ALLOWED[name].split(), *(["--nodes"] if nodes and name == "restore" else [])}
+    for option in given:
+        if isinstance(option, click.Option) and option.opts[0] not in allowed:
+            raise OnlyForRootError(what=f"`{name} {option.opts[0]}`")
+    _check_values(values, names)
+    return values
+
+
+def _check_values(values: Mapping[str, Any], names: Sequence[str]) -> None:
+    if values.get("files", "refuse") not in ("refuse", "rewind", "keep"):
+        raise OnlyForRootError(what="`--files redirect`")
+    if any(label.startswith("kubernetes.") for label in values.get("labels", ())):
+        raise OnlyForRootError(what="the labels of pods")
+    for key, option in (("job_id", "--job-id"), ("name", "--name")):
+        if key in values and not values[key].startswith(tuple(f"{name}." for name in names)):
+            raise NameNotYoursError(prefix=f"{names[0]}.", option=option, name=values[key])

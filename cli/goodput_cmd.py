@@ -1,0 +1,87 @@
+"""What `policy explain --goodput` prints."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+
+import click
+
+from cw_snapshot.cli.base.command import Context
+from cw_snapshot.cli.base.tables import print_table
+from cw_snapshot.coordinator.goodput.examples import EXAMPLES
+from cw_snapshot.coordinator.goodput.inputs import Inputs, read_inputs
+from cw_snapshot.coordinator.goodput.models import Result, compare, least
+
+
+def explain_goodput(context: Context, file: Path | None, example: str, *, print_inputs: bool) -> None:
+    """Compare the strategies for a file's inputs, or else an example's; or only print those."""
+    inputs = read_inputs(file) if file else Inputs(example, EXAMPLES[example])
+    given = {"example": inputs.example, "inputs": {name: asdict(i) for name, i in inputs.values.items()}}
+    if print_inputs:
+        context.answer("goodput-inputs", given, lambda: click.echo(inputs.to_yaml()))
+        return
+    results = compare(inputs.fleet())
+    document = {
+        **given,
+        "results": [asdict(result) for result in results],
+        "least": least(results),
+        "published": [asdict(published) for published in inputs.published()],
+        "notes": _notes(inputs),
+    }
+    context.answer("goodput", document, lambda: _print(inputs, results))
+
+
+def _notes(inputs: Inputs) -> list[str]:
+    notes = ["cw-snapshot has not been measured on GPUs, and moves GPU jobs only by take and restore"]
+    if inputs.example != "fleet":
+        notes.append(f"the example {inputs.example} describes Clockwork's TorchPass, not cw-snapshot")
+    if fitted := [name for name, given in inputs.values.items() if given.origin == "fitted"]:
+        notes.append(f"fitted to the published results, so agreement is no proof: {', '.join(fitted)}")
+    if plain := inputs.without_unit():
+        notes.append(f"without a unit, read as seconds: {', '.join(plain)}")
+    if any(given.origin == "assumption" for given in inputs.values.values()):
+        notes.append("the result rests on assumptions: --print-inputs prints a file for your own numbers")
+    return notes
+
+
+def _print(inputs: Inputs, results: list[Result]) -> None:
+    given = [(name, i.value, i.origin, i.source) for name, i in inputs.values.items()]
+    print_table(("INPUT", "VALUE", "ORIGIN", "SOURCE"), given)
+    click.echo()
+    heads = ("STRATEGY", "INTERVAL", "LINEAR LOSS", "SIMULATED LOSS", "RUN TIME", "COST A MONTH")
+    print_table(heads, [_row(result) for result in results])
+    click.echo()
+    if split := [(r.strategy, r.simulated.parts) for r in results if r.simulated]:
+        rows = [(name, *map(_percent, parts.values())) for name, parts in split]
+        print_table(("SIMULATED LOSS OF", *map(str.upper, split[0][1])), rows)
+        best, *close = least(results)
+        click.echo(f"\nloses least: {best}" + (f"; too close to call: {', '.join(close)}" if close else ""))
+    else:
+        click.echo("every strategy loses over 90%")
+    by_name = {result.strategy: result for result in results}
+    for p in inputs.published():
+        ours = getattr(getattr(by_name[p.strategy], p.model), p.field)
+        text = "{:.1%}".format if p.field == "loss" else _time
+        click.echo(f"{p.strategy}: published {text(p.value)}, {p.model} {text(ours)} with fitted inputs")
+    for remark in _notes(inputs):
+        click.echo(f"note: {remark}")
+
+
+def _row(r: Result) -> tuple[str, ...]:
+    interval = _time(r.interval_seconds) if r.interval_seconds else "-"
+    start = (r.strategy, interval, _percent(r.linear.loss) if r.linear else "over 90%")
+    if (e := r.simulated) is None:
+        return (*start, "over 90%", "-", "-")
+    return (*start, f"{e.loss:.2%} ± {e.margin:.2%}", _time(e.wall_seconds), f"{e.cost_per_month:,.0f}")
+
+
+def _percent(share: float) -> str:
+    return f"{share:.2%}"
+
+
+def _time(seconds: float) -> str:
+    for unit, length, digits in (("d", 86400, 1), ("min", 60, 0)):
+        if seconds >= 3 * length:
+            return f"{seconds / length:.{digits}f} {unit}"
+    return f"{seconds:.0f} s"

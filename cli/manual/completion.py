@@ -1,0 +1,105 @@
+"""`cw-snapshot __complete WORD... PARTIAL`, which the scripts in shells/ call at each Tab.
+
+It prints `files` if the shell should complete paths, or else `words` and then one candidate on each line,
+with a description after a tab. Open shells keep their script across an upgrade, so this form must stay.
+
+click's own completion splits `latest:JOB` in bash, and converts every value, which may touch a dead mount.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import click
+
+from cw_snapshot.cli.manual.known_names import Kind, known_names
+
+_KINDS = {
+    "job": Kind.JOB,
+    "job_id": Kind.JOB,
+    "operation": Kind.OPERATION,
+    "what": Kind.JOB | Kind.OPERATION,
+    **dict.fromkeys(("snapshot", "snapshots", "first", "second"), Kind.SNAPSHOT),
+    **dict.fromkeys(("node", "nodes", "sources", "destinations", "assume_dead"), Kind.NODE),
+}
+"""By the name of the parameter."""
+
+
+@dataclass(slots=True)
+class _Line:
+    """A command line up to the word under the cursor."""
+
+    ctx: click.Context
+    given: dict[str, str] = field(default_factory=dict)
+    """The values of options, by the name of the parameter."""
+    arguments: int = 0
+    awaits: click.Option | None = None
+    options_ended: bool = False
+
+    def read(self, word: str) -> bool:
+        """Take in the next word. False if it names a command that does not exist."""
+        if self.awaits:
+            self.given[self.awaits.name or ""], self.awaits = word, None
+        elif self.is_option(word):
+            self.options_ended = word == "--"
+            name, equals, value = word.partition("=")
+            options = (p for p in self.ctx.command.params if isinstance(p, click.Option) and not p.is_flag)
+            self.awaits = next((option for option in options if name in option.opts), None)
+            if self.awaits and equals:
+                self.read(value)
+        elif isinstance(self.ctx.command, click.Group):
+            if (command := self.ctx.command.get_command(self.ctx, word)) is None:
+                return False
+            self.ctx = click.Context(command, self.ctx, word, **command.context_settings)
+        else:
+            self.arguments += 1
+            self.options_ended |= not self.ctx.allow_interspersed_args
+        return True
+
+    def is_option(self, word: str) -> bool:
+        return word.startswith("-") and not self.options_ended and not self.awaits
+
+    def parameter(self) -> click.Parameter | None:
+        """What the next word is a value of."""
+        arguments = (p for p in self.ctx.command.params if isinstance(p, click.Argument))
+        fitting = (p for place, p in enumerate(arguments) if place == self.arguments or p.nargs == -1)
+        return self.awaits or next(fitting, None)
+
+
+def complete(root: click.Group, words: Sequence[str]) -> list[str]:
+    """The lines of the answer. The last of `words` is the one under the cursor."""
+    *before, partial = words or [""]
+    line, kept = _Line(click.Context(root, **root.context_settings)), ""
+    if not all(map(line.read, before)):
+        return ["words"]
+    if line.is_option(partial) and "=" in partial:
+        option, _, partial = partial.partition("=")
+        kept = f"{option}="
+        line.read(option)
+        if not line.awaits:
+            return ["words"]
+    if line.is_option(partial) or isinstance(line.ctx.command, click.Group):
+        items = line.ctx.command.shell_complete(line.ctx, partial)
+        return ["words", *(f"{item.value}\t{' '.join((item.help or '').split())}" for item in items)]
+    if (parameter := line.parameter()) is None:
+        return ["words"]
+    if _takes_paths(parameter):
+        return ["files"]
+    if parameter.type.name == "A,B":
+        others, comma, partial = partial.rpartition(",")
+        kept += others + comma
+    if parameter.name in _KINDS and not isinstance(parameter.type, click.types.IntParamType):
+        values = known_names(_KINDS[parameter.name], line.given)
+    else:
+        values = [item.value for item in parameter.shell_complete(line.ctx, partial)]
+    return ["words", *(kept + value for value in values if value.startswith(partial))]
+
+
+def _takes_paths(parameter: click.Parameter) -> bool:
+    kind = parameter.type
+    return (
+        isinstance(kind, click.Path)
+        or kind is click.UNPROCESSED
+        or parameter.metavar in ("FILE", "DIR", "URL")
+    )

@@ -1,0 +1,99 @@
+"""Names for completion, from files alone: no store, node or user is asked, and nothing is written."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from datetime import timedelta
+from enum import Flag, auto
+from pathlib import Path
+from threading import Thread
+
+from cw_snapshot.coordinator.input_files import read_cluster_file
+from cw_snapshot.coordinator.records.index.entries import Index
+from cw_snapshot.coordinator.records.operation_records import by_age, is_part, read_record
+from cw_snapshot.coordinator.settings import Settings, load_settings
+from cw_snapshot.storage.given_path import given_path
+
+_PATIENCE = timedelta(seconds=2)
+_NEWEST = 200
+"""How many records of operations are read."""
+_PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]*")
+"""Others may write to a repository, and bash puts a candidate on root's command line unquoted."""
+
+
+class Kind(Flag):
+    JOB = auto()
+    SNAPSHOT = auto()
+    OPERATION = auto()
+    NODE = auto()
+
+
+def known_names(kind: Kind, given: Mapping[str, str], patience: timedelta = _PATIENCE) -> list[str]:
+    """The names that are found within `patience`: a mount may hang. Never raises.
+
+    :param given: the options on the command line, by the name of the parameter.
+    """
+    found: list[str] = []
+
+    def search() -> None:
+        with suppress(Exception):  # the command itself will say what is wrong
+            config = given_path(given["config"]) if "config" in given else None
+            settings = load_settings(
+                os.environ, {n: given.get(n) for n in ("state_dir", "repository")}, config
+            )
+            found.extend(filter(_PLAIN.fullmatch, _names(kind, settings)))
+
+    thread = Thread(target=search, daemon=True)
+    thread.start()
+    thread.join(patience.total_seconds())
+    return sorted(set(found))
+
+
+def _names(kind: Kind, settings: Settings) -> Iterator[str]:
+    if Kind.OPERATION in kind:
+        yield "latest"
+        yield from (folder.name for folder in _operations(settings))
+    if Kind.JOB in kind:
+        yield from _jobs(settings.state_dir, "jobs", "/job.json")
+        yield from _jobs(settings.state_dir, "cluster-jobs", ".json")
+        yield from (job for job, _ in _stored(settings) or ())
+    if Kind.SNAPSHOT in kind:
+        yield from _snapshots(settings)
+    if Kind.NODE in kind and settings.cluster:
+        yield from read_cluster_file(settings.cluster)["nodes"]
+
+
+def _jobs(state_dir: Path, kind: str, suffix: str) -> Iterator[str]:
+    folder, names = state_dir / kind, Index(state_dir, kind).recent()
+    return (name for name in names if (folder / f"{name}{suffix}").exists())
+
+
+def _operations(settings: Settings) -> list[Path]:
+    return [folder for folder in by_age(settings.state_dir) if not is_part(folder.name)][-_NEWEST:]
+
+
+def _stored(settings: Settings) -> set[tuple[str, str]] | None:
+    """Job and id of each snapshot in a directory repository; None for other stores."""
+    if not settings.repository or "://" in settings.repository:
+        return None
+    commits = Path(settings.repository).glob(
+        "snapshots/*/[0-9]*"
+    )  # storage/backends/layout.py would import numpy
+    return {(path.parent.name, path.name) for path in commits}
+
+
+def _snapshots(settings: Settings) -> Iterator[str]:
+    stored = _stored(settings)
+    for job, snapshot in stored or ():
+        yield from (snapshot, f"latest:{job}")
+    # Names are in the commits, which may be encrypted or far away. Records of our own takes have them too.
+    repository = (settings.repository or "").partition("?")[0]
+    for record in map(read_record, _operations(settings)):
+        if (record.get("kind"), record.get("outcome")) != ("take", "ok"):
+            continue
+        job, snapshot = record["job"], record["result"].get("snapshot", "")
+        if record.get("repository") == repository if stored is None else (job, snapshot) in stored:
+            yield from (snapshot, f"latest:{job}", record.get("options", {}).get("name") or "")

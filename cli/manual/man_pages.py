@@ -1,0 +1,73 @@
+"""Man pages, made from the same texts as `--help`. The macros are those of groff_man(7)."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Iterable, Iterator
+
+import click
+
+from cw_snapshot.cli.base.command import Command
+from cw_snapshot.errors.base import EXIT_MEANING
+
+_LITERAL = str.maketrans({"\\": r"\e", "-": r"\-", "'": r"\(aq", '"': r"\(dq", "~": r"\(ti", "^": r"\(ha"})
+"""groff would print these as typographic characters, which can't be pasted into a shell."""
+
+_FILES = (
+    ("/etc/cw-snapshot/config.yaml", "Settings. CW_SNAPSHOT_* variables override them, and options both."),
+    ("/var/lib/cw-snapshot", "The state directory: jobs, their logs, and records of operations."),
+)
+
+
+def pages(ctx: click.Context, summary: str, version: str) -> Iterator[tuple[str, str]]:
+    """File name and roff source for the context's command and every command below it."""
+    yield f"{_name(ctx)}.1", "\n".join(_page(ctx, summary, version)) + "\n"
+    for child, about in _children(ctx):
+        yield from pages(child, about, version)
+
+
+def _name(ctx: click.Context) -> str:
+    return ctx.command_path.replace(" ", "-")
+
+
+def _children(ctx: click.Context) -> Iterator[tuple[click.Context, str]]:
+    if isinstance(group := ctx.command, click.Group):
+        for item in group.shell_complete(ctx, ""):
+            if child := group.get_command(ctx, item.value):
+                yield click.Context(child, ctx, item.value), item.help or ""
+
+
+def _text(line: str) -> str:
+    line = re.sub(r"`([^`]*)`", r"\\fB\1\\fR", line.translate(_LITERAL))
+    line = re.sub(r"[^\0-\x7f]", lambda match: rf"\[u{ord(match[0]):04X}]", line)
+    return rf"\&{line}" if line.startswith(".") else line
+
+
+def _table(title: str, rows: Iterable[tuple[str, str]]) -> Iterator[str]:
+    yield f".SH {title}"
+    for term, text in rows:
+        yield from (".TP", _text(f"`{term}`"), _text(" ".join(text.split())) or r"\&")
+
+
+def _page(ctx: click.Context, summary: str, version: str) -> Iterator[str]:
+    command = ctx.command
+    yield f'.TH {_text(_name(ctx).upper())} 1 "" "cw\\-snapshot {version}"'  # no date: builds repeat exactly
+    yield from (".nh", ".ad l", ".SH NAME", _text(f"{_name(ctx)} - {summary}"))
+    yield from (".SH SYNOPSIS", _text(f"`{ctx.command_path}` {' '.join(command.collect_usage_pieces(ctx))}"))
+    yield ".SH DESCRIPTION"
+    for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
+        yield ".PP"
+        if paragraph.startswith("\b"):  # click's mark for lines that it must not wrap
+            yield from (".RS 2", ".nf", *map(_text, paragraph.splitlines()[1:]), ".fi", ".RE")
+        else:
+            yield _text(" ".join(paragraph.split()))
+    yield from _table("OPTIONS", filter(None, (p.get_help_record(ctx) for p in command.get_params(ctx))))
+    if isinstance(command, Command):
+        yield from _table("EXIT STATUS", command.exit_statuses())
+    else:
+        yield from _table("COMMANDS", ((f"{_name(child)}(1)", about) for child, about in _children(ctx)))
+        yield from _table("EXIT STATUS", ((str(int(code)), text) for code, text in EXIT_MEANING.items()))
+    if ctx.parent is None:
+        yield from _table("FILES", _FILES)
+    yield from (".SH SEE ALSO", _text(f"`{_name(ctx.parent)}`(1)" if ctx.parent else "`criu`(8)"))

@@ -1,0 +1,60 @@
+"""`cw-snapshot rm --job`: remove ended jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+import click
+
+from cw_snapshot.cli.base.command import Context, note
+from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs import removal
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.state import BusyError
+from cw_snapshot.errors import CwError
+
+
+def remove_jobs(context: Context, jobs: Sequence[str]) -> None:
+    store, state, uid = context.store(), context.settings.state_dir, caller_context.ordinary_user()
+    for job in jobs:
+        here = removal.holders(state, job, uid)
+        if not (here or store.cluster.find(job)):
+            raise JobNotFoundError(job=job)
+        if any(one.find(job).runs for one in here):
+            raise removal.JobNotEndedError(job=job)
+    removed: list[str] = []
+    for job in dict.fromkeys(jobs):
+        try:
+            with audit.action(context.settings, "remove", job=job):
+                if store.cluster.find(job):
+                    _remove_from_nodes(context, job)
+                removal.remove(state, job, uid)
+        except CwError as error:
+            error.evidence += [f"removed before: {name}" for name in removed]
+            raise
+        removed.append(job)
+    text = "\n".join(f"removed job {job} and its logs; its snapshots stay" for job in removed)
+    context.emit("rm", {"deleted": [], "jobs": removed}, lambda: click.echo(text))
+
+
+def _remove_from_nodes(context: Context, job: str) -> None:
+    """Every node is asked, since earlier incarnations ran elsewhere. Our record goes last."""
+    from cw_snapshot.coordinator.cluster.agents import answers_of, ask_all
+    from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, refuse_if_running
+
+    jobs, cluster = context.store().cluster, context.cluster()
+    with jobs.returning(job), jobs.alone(job):
+        if (known := jobs.find(job)) is None:
+            raise BusyError(job=job)
+        try:
+            awake = refuse_if_running(job, known.may_run_on, cluster, patient=False)
+        except ClusterJobRunsError as error:
+            raise removal.JobNotEndedError(job=job) from error
+        with awake.connect(list(awake.nodes)) as clients:
+            answers = ask_all({n: partial(one.ask, "remove", {"job": job}) for n, one in clients.items()})
+        answers_of({node: answer for node, answer in answers.items() if node in known.nodes})
+        jobs.forget(job)
+    if left := [node for node in cluster.nodes if not isinstance(answers.get(node), dict)]:
+        note(f"warning: logs of {job} may be left on {', '.join(left)}; there, `rm --job {job}` removes them")

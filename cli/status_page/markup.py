@@ -1,0 +1,46 @@
+"""HTML in which every plain string stays text, and the page's style, script and content security policy."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from hashlib import sha256
+from html import escape
+from pathlib import Path
+
+from cw_snapshot.cli.base.tables import printable
+
+
+class Html(str):
+    """Markup. Any other string gets escaped."""
+
+
+def _text(value: str) -> str:
+    if not value.isprintable():  # control characters, bidirectional overrides, bytes that are not UTF-8
+        value = "\n".join(map(printable, value.split("\n")))
+    return escape(value)
+
+
+def tag(selector: str, *children: str, **attributes: object) -> Html:
+    """An element.
+
+    :param selector: its name and classes, as in `p.dim.small`.
+    :param attributes: an underscore in a name stands for a dash.
+    """
+    name, *classes = selector.split(".")
+    if classes:
+        attributes["class"] = " ".join(classes)
+    given = "".join(f' {key.replace("_", "-")}="{_text(str(value))}"' for key, value in attributes.items())
+    inner = "".join(child if isinstance(child, Html) else _text(child) for child in children)
+    return Html(f"<{name}{given}>" + ("" if name in ("meta", "link", "input") else f"{inner}</{name}>"))
+
+
+def _hash(source: str) -> str:
+    return f"'sha256-{b64encode(sha256(source.encode()).digest()).decode()}'"
+
+
+STYLE = Html(Path(__file__).with_name("report_page.css").read_text(encoding="utf-8"))
+SCRIPT = Html(Path(__file__).with_name("report_page.js").read_text(encoding="utf-8"))
+CSP = (
+    f"default-src 'none'; style-src {_hash(STYLE)}; script-src {_hash(SCRIPT)}; "
+    "base-uri 'none'; form-action 'none'"
+)

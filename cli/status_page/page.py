@@ -1,0 +1,260 @@
+"""The status page: one self-contained HTML document, with what is at risk first. Pure."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+
+from cw_snapshot.cli.base.tables import cut, size_text
+from cw_snapshot.cli.status_page.markup import CSP, SCRIPT, STYLE, Html, tag
+from cw_snapshot.coordinator.inspect.overview import Overview
+from cw_snapshot.coordinator.inspect.remote_status import RECENT
+from cw_snapshot.coordinator.inspect.risk import Event, JobFacts, Level, Verdict
+
+_TITLES = {
+    Level.RISK: "At risk",
+    Level.WATCH: "Worth a look",
+    Level.SAFE: "Protected",
+    Level.OVER: "Not running here",
+}
+_WINDOWS = (60, 600, 3600, 6 * 3600, 12 * 3600, 86400)
+"""The spans that the timelines may cover, in seconds."""
+_LONGEST = 1500
+"""Characters of a command or message."""
+_PROBLEMS = 3
+"""How many problems show without a click."""
+
+
+def render(found: Overview) -> bytes:
+    """The page, in UTF-8."""
+    level, headline = _headline(found)
+    head = tag(
+        "head",
+        tag("meta", charset="utf-8"),
+        tag("meta", http_equiv="Content-Security-Policy", content=CSP),
+        tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
+        tag("title", f"{headline} · cw-snapshot on {found.host}"),
+        tag("style", STYLE),
+    )
+    header = tag(
+        "header",
+        tag("p.dim", tag("b", "cw-snapshot"), f" on {found.host} · {_utc(found.at)} UTC"),
+        tag(f"h1.{level.name.lower()}", headline),
+        tag(
+            "p.dim",
+            f"{found.repository or 'no repository'} · policy runner {'on' if found.runner else 'off'}",
+        ),
+        tag("p.notice.watch", id="stale", hidden="", data_at=int(found.at)),
+    )
+    footer = tag(
+        "footer.dim",
+        f"Shows each job's newest {RECENT} snapshots (fewer with hundreds of jobs) and other operations; "
+        "cw-snapshot list and status --all show the rest. A good snapshot is "
+        "committed and not marked as bad; only a drill proves that it restores. Losses leave out the time to "
+        "queue and restore.",
+    )
+    main = tag("main", *_problems(found), _totals(found), *_jobs(found))
+    page = tag("html", head, tag("body", header, main, footer, tag("script", SCRIPT)), lang="en")
+    return f"<!doctype html>\n{page}\n".encode()
+
+
+def _span(seconds: float) -> str:
+    whole = max(0, int(seconds))
+    for size, unit, part, small in ((86400, "d", 3600, "h"), (3600, "h", 60, "min")):
+        if whole >= size:
+            rest = whole % size // part
+            return f"{whole // size} {unit}" + (f" {rest} {small}" if rest else "")
+    return f"{whole // 60} min" if whole >= 60 else f"{whole} s"
+
+
+def _utc(at: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(at))
+
+
+def _pause(seconds: float | None) -> str:
+    return "-" if seconds is None else f"{seconds * 1e3:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
+
+
+def _size(count: int | None) -> str:
+    return "-" if count is None else size_text(count)
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def _cost(node_seconds: float) -> str:
+    hours = node_seconds / 3600
+    return f"{hours:,.1f} node-hours" if hours >= 1 else f"{hours * 60:.1f} node-minutes"
+
+
+def _headline(found: Overview) -> tuple[Level, str]:
+    levels = [verdict.level for verdict in found.jobs]
+    if found.unread and Level.RISK not in levels:
+        return Level.WATCH, "Some facts are missing"
+    worst = min(levels, default=Level.OVER)
+    if worst is Level.OVER:
+        return worst, "No job runs here"
+    return worst, f"{_count(levels.count(worst), 'job')} {_TITLES[worst].lower()}"
+
+
+def _problems(found: Overview) -> Iterator[Html]:
+    if lines := [tag("p", cut(line, _LONGEST)) for line in found.unread]:
+        rest = lines[_PROBLEMS:]
+        more = tag("details", tag("summary", f"{len(rest)} more"), *rest) if rest else ""
+        yield tag("section.notice.watch", tag("h2", "Could not read"), *lines[:_PROBLEMS], more, id="unread")
+    if found.prune_failure:
+        yield tag("section.notice.watch", tag("h2", "Pruning fails"), cut(found.prune_failure, _LONGEST))
+
+
+def _figure(label: str, value: str, remark: str) -> Html:
+    return tag("span.figure", tag("small.label", label), tag("b", value), tag("small", remark))
+
+
+def _totals(found: Overview) -> Html:
+    live = [verdict for verdict in found.jobs if verdict.job.may_run]
+    unknown = sum(verdict.loss is None for verdict in live)
+    cost = "unknown" if live and unknown == len(live) else _cost(sum(v.node_seconds for v in live))
+    ended = [op for v in found.jobs for op in v.job.operations if not op.runs and found.at - op.at < 86400]
+    remark = f"leaves out {_count(unknown, 'job')} with an unknown loss" if unknown else "if it hit every job"
+    return tag(
+        "section.totals",
+        _figure("A failure now would cost", cost, remark),
+        _figure(
+            "Protected", f"{sum(v.level is Level.SAFE for v in live):,} of {len(live):,}", "running jobs"
+        ),
+        _figure(
+            "Failed in 24 h", f"{sum(op.failed for op in ended):,} of {len(ended):,}", "recorded operations"
+        ),
+    )
+
+
+def _running(found: Overview) -> Iterator[Html]:
+    rows = [
+        tag(
+            "p.operation",
+            tag(
+                "span", tag("b", verdict.job.id), f" {op.kind} · {op.text or 'starting'}", tag("small", op.id)
+            ),
+            tag("span.dim", f"begun {_span(found.at - op.at)} ago", " elsewhere" * (op.outcome != "running")),
+            tag(
+                "label.dim",
+                tag("progress", value=op.done, max=op.seen),
+                f"{_size(op.done)} of {_size(op.seen)}",
+            )
+            if op.seen
+            else "",
+        )
+        for verdict in found.jobs
+        for op in verdict.job.operations
+        if op.runs
+    ]
+    if rows:
+        yield tag("section", tag("h2", "Running operations"), tag("div.card", *rows), id="running")
+
+
+def _events(job: JobFacts) -> list[Event]:
+    """Newest first. A take that succeeded appears as its snapshot."""
+    others = [op for op in job.operations if op.failed or not (op.runs or op.kind == "take")]
+    return sorted([*(job.snapshots or []), *others[-RECENT:]], key=lambda event: event.at)[::-1]
+
+
+def _jobs(found: Overview) -> Iterator[Html]:
+    if not found.jobs:
+        yield tag("p", "Start a job with ", tag("code", "cw-snapshot run -- COMMAND"))
+        return
+    current = [v for v in found.jobs if v.level is not Level.OVER] or found.jobs
+    oldest = max(max([v.loss or 0, *(found.at - e.at for e in _events(v.job))]) for v in current)
+    window = next((window for window in _WINDOWS if window >= oldest), _WINDOWS[-1])
+    keys = {
+        "good": "snapshot (taller: longer pause)",
+        "bad": "failure",
+        "move": "move or restore",
+        "gap": "unsaved work",
+    }
+    hint = "Filter by job, label, node or message"
+    yield tag(
+        "div.tools",
+        tag("input", id="filter", type="search", placeholder=hint, aria_label=hint, hidden=""),
+        tag("p.legend", *(tag("small", tag(f"i.{kind}"), text) for kind, text in keys.items())),
+    )
+    axis = tag("small.axis", tag("span", f"{_span(window)} ago"), tag("span", "now"))
+    heads = tag("div.heads", *(tag("small", t) for t in ("Job", "Would lose", "Newest good snapshot")), axis)
+    for level, title in _TITLES.items():
+        if rows := [_job(verdict, found.at, window) for verdict in found.jobs if verdict.level is level]:
+            heading = tag("h2", f"{title} ", tag("span.dim", str(len(rows))))
+            yield tag(f"section.group.{level.name.lower()}", heading, tag("div.card", heads, *rows))
+        if level is Level.RISK:
+            yield from _running(found)
+    yield tag("p.dim", "No job matches.", id="nothing", hidden="")
+
+
+def _job(verdict: Verdict, now: float, window: int) -> Html:
+    job, newest, events = verdict.job, verdict.job.newest, _events(verdict.job)
+    nodes = _count(len(job.nodes), "node") if job.nodes else ""
+    about = " · ".join(filter(None, (job.state, nodes, job.story.policy and f"policy {job.story.policy}")))
+    loss, age = ("unknown" if job.may_run else "-", ""), ("unknown" if job.snapshots is None else "none", "")
+    if verdict.loss is not None:
+        loss = _span(verdict.loss), _cost(verdict.node_seconds) if len(job.nodes) > 1 else ""
+    if newest is not None:
+        pause = "" if newest.pause is None else f" · {_pause(newest.pause)} pause"
+        age = f"{_span(now - newest.at)} ago", _size(newest.seen) + pause
+    summary = tag(
+        "summary",
+        tag("span.name", tag("b", job.id), tag("small", about), tag("span.why", "; ".join(verdict.reasons))),
+        _figure("Would lose", *loss),
+        _figure("Newest good snapshot", *age),
+        _timeline(events, verdict.loss, now, window),
+    )
+    more = tag("div.more", tag("dl", *_facts(job, now)), _history(events) if events else "")
+    return tag("details.job", summary, more, id=f"job-{job.id}")
+
+
+def _timeline(events: Sequence[Event], loss: float | None, now: float, window: int) -> Html:
+    def x(at: float) -> float:
+        return round(100 * min(1, max(0, 1 - (now - at) / window)), 1)
+
+    shown = [event for event in events if now - event.at <= window]
+    longest = max((event.pause or 0 for event in shown if event.kind == "snapshot"), default=0) or 1
+    marks = []
+    if loss:
+        marks.append(
+            tag("rect.gap", x=f"{x(now - loss)}%", width=f"{100 - x(now - loss):.1f}%", y=12, height=24)
+        )
+    for event in shown:
+        at = f"{x(event.at)}%"
+        if event.kind == "snapshot" and not event.failed:
+            height = round(6 + 18 * (event.pause or 0) / longest)
+            marks.append(tag("rect.good", x=at, y=36 - height, width=3, height=height))
+        else:
+            marks.append(tag("circle.bad" if event.failed else "circle.move", cx=at, cy=5, r=4))
+    label = f"{_count(len(shown), 'event')} in {_span(window)}, {sum(e.failed for e in shown)} failed"
+    return tag("svg", *marks, role="img", aria_label=label)
+
+
+def _facts(job: JobFacts, now: float) -> Iterator[Html]:
+    story = job.story
+    facts = {
+        **{f"Last {task}": why for task, why in story.failing.items()},
+        **{f"Finding {number}": str(finding) for number, finding in enumerate(job.findings, 1)},
+        "Command": job.command,
+        "Labels": job.labels,
+        "Nodes": ", ".join(job.nodes),
+        "Started": f"{_utc(job.started)} UTC, incarnation {job.incarnation}" if job.started else "",
+        "Verified": f"{_span(now - story.verified_at)} ago" if story.verified_at else "",
+        "Drilled": f"{_span(now - story.drilled_at)} ago" if story.drilled_at else "",
+    }
+    for name, value in facts.items():
+        if value:
+            yield from (tag("dt", name), tag("dd", cut(value, _LONGEST)))
+
+
+def _history(events: Sequence[Event]) -> Html:
+    rows = [tag("tr", *(tag("th", t) for t in ("Time (UTC)", "Pause", "Memory", "Written", "Event")))]
+    for event in events:
+        what = tag("b.failed", f"{event.kind}: {event.outcome}") if event.failed else event.kind
+        text = tag("p", cut(event.text, _LONGEST)) if event.text else ""
+        cells = (_utc(event.at)[5:], _pause(event.pause), _size(event.seen), _size(event.stored))
+        last = tag("td", what, " ", tag("code", event.id), text)
+        rows.append(tag("tr", *(tag("td", cell) for cell in cells), last))
+    return tag("table", *rows)

@@ -1,0 +1,212 @@
+"""A node's cache: one folder, a *shelf*, for each take. Shelves of a job share objects by hard links.
+
+The agent and its workers use it at the same time; flock(2) on the folders keeps them apart. Nothing is
+synced, because every reader verifies what it gets.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import re
+import secrets
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from io import BufferedReader
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import make_private, write_json
+from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, other_writers, refuse_foreign_links
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.pages import Bytes
+
+PIN = "pin.json"
+DURABLE, SUPERSEDED, IDLE, PARTNER = FLAGS = ("durable", "superseded", "idle", "partner")
+"""Files beside a pin: its snapshot was committed; a newer one was; its job has left; or was not here."""
+_OBJECT = re.compile(r"(packs/[0-9a-f]{2}|index|manifests)/[0-9a-f]{64}")
+_FOLDER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
+
+
+class CacheFullError(CwError):
+    """The cache is full: it needs more than its {limit} MiB.
+
+    Fix: raise `cache_size`; docs/guides/failures.md says how much a job needs.
+    """
+
+    code = "cache-full"
+    exit_code = ExitCode.REFUSED
+
+
+def _checked(name: str, form: re.Pattern[str]) -> str:
+    if not form.fullmatch(name):
+        raise UsageError(what=f"{name[:200]!r} can't name anything in a cache")
+    return name.replace("/", "_")
+
+
+@contextmanager
+def _locked(folder: Path, how: int) -> Iterator[None]:
+    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(fd, how)
+        yield
+    finally:
+        os.close(fd)
+
+
+class Cache:
+    """Methods that write raise OSError or CwError.
+
+    :param limit: bytes.
+    """
+
+    def __init__(self, folder: Path, limit: int) -> None:
+        self.folder = folder
+        self.limit = limit
+
+    @classmethod
+    def of(cls, node: str, settings: Settings) -> Cache:
+        """`cache_dir` may hold other things, so we only touch a folder of our own in it."""
+        named = settings.cache_dir
+        return cls(named / f"cw-cache-{node}" if named else settings.state_dir / "cache", settings.cache_size)
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Needed to add, pin or remove a shelf, and to claim room."""
+        refuse_foreign_links(self.folder)
+        if who := other_writers(make_private(self.folder).lstat()):
+            raise UntrustedPathError(path=self.folder, why=f"{who} can write it")
+        with _locked(self.folder, fcntl.LOCK_EX):
+            yield
+
+    def shelf(self, job: str, name: str) -> Shelf:
+        return Shelf(self, self.folder / _checked(job, _FOLDER) / _checked(name, _FOLDER))
+
+    def shelves(self, job: str | None = None) -> list[Shelf]:
+        pattern = "*" if job is None else _checked(job, _FOLDER)
+        return [Shelf(self, folder) for folder in sorted(self.folder.glob(f"{pattern}/*/"))]
+
+    def open(self, job: str, name: str) -> BufferedReader:
+        """An object from any shelf of a job. :raises FileNotFoundError: none has it."""
+        for shelf in self.shelves(job):
+            with suppress(FileNotFoundError):
+                return shelf.path(name).open("rb")
+        raise FileNotFoundError(f"{name} is not in the cache")
+
+    def used(self) -> int:
+        """Bytes."""
+        return sum({s.st_ino: s.st_size for shelf in self.shelves() for _, s in shelf.files()}.values())
+
+    def make_room(self, size: int) -> None:
+        """With the lock: evict shelves that nobody relies on, those without a pin first."""
+        spare = [s for s in self.shelves() if not s.pinned or {SUPERSEDED, IDLE} & set(s.flags)]
+        spare.sort(key=lambda shelf: (shelf.pinned, shelf.name))
+        while self.used() + size > self.limit:
+            if not spare or size > self.limit:
+                raise CacheFullError(limit=self.limit >> 20)
+            spare.pop(0).remove()
+
+
+class Shelf:
+    """What a node keeps of one take."""
+
+    def __init__(self, cache: Cache, folder: Path) -> None:
+        self._cache = cache
+        self.folder = folder
+        self.job, self.name = folder.parts[-2:]
+
+    def path(self, name: str) -> Path:
+        return self.folder / _checked(name, _OBJECT)
+
+    def files(self) -> Iterator[tuple[str, os.stat_result]]:
+        with suppress(FileNotFoundError), os.scandir(self.folder) as entries:
+            for entry in entries:
+                with suppress(FileNotFoundError):
+                    yield entry.name, entry.stat()
+
+    def objects(self) -> dict[str, int]:
+        """Bytes by name."""
+        sizes = {name.replace("_", "/"): seen.st_size for name, seen in self.files()}
+        return {name: size for name, size in sizes.items() if _OBJECT.fullmatch(name)}
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Create the shelf if necessary, and keep it from being removed."""
+        with self._cache.locked():
+            make_private(self.folder.parent)
+            fd = os.open(make_private(self.folder), os.O_RDONLY | os.O_DIRECTORY)
+            fcntl.flock(fd, fcntl.LOCK_SH)
+        try:
+            yield
+        finally:
+            os.close(fd)
+
+    @property
+    def busy(self) -> bool:
+        """With the cache's lock: whether somebody holds it."""
+        with suppress(BlockingIOError), _locked(self.folder, fcntl.LOCK_EX | fcntl.LOCK_NB):
+            return False
+        return True
+
+    def put(self, name: str, data: Bytes) -> None:
+        """Add an object while holding the shelf."""
+        target, partial = self.path(name), self.folder / f".{secrets.token_hex(8)}"
+        try:
+            with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+                with self._cache.locked():
+                    self._cache.make_room(len(data))
+                    file.truncate(len(data))  # from now on it counts
+                file.write(data)
+            with self._cache.locked():  # a count during the rename could miss both names
+                partial.replace(target)
+        finally:
+            partial.unlink(missing_ok=True)
+
+    def adopt(self, name: str, size: int) -> bool:
+        """Link an object from another shelf of the job. Returns whether this one has it now."""
+        for shelf in [self, *self._cache.shelves(self.job)]:
+            with suppress(FileNotFoundError, FileExistsError):
+                if shelf.path(name).stat().st_size == size:
+                    if shelf is not self:
+                        self.path(name).hardlink_to(shelf.path(name))
+                    return True
+        return False
+
+    @property
+    def pinned(self) -> bool:
+        return (self.folder / PIN).exists()
+
+    def pin(self, document: dict[str, Any]) -> None:
+        """Pin the shelf while holding it."""
+        with self._cache.locked():
+            self._cache.make_room(len(json.dumps(document, indent=1)) + 1)
+            write_json(self.folder / PIN, document, durable=False)
+
+    def read_pin(self) -> Any:
+        """None if there is none; empty if it is not JSON."""
+        try:
+            return json.loads((self.folder / PIN).read_bytes())
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError):
+            return {}
+
+    @property
+    def flags(self) -> list[str]:
+        return [flag for flag in FLAGS if (self.folder / flag).exists()]
+
+    def flag(self, flag: str) -> None:
+        (self.folder / flag).touch(0o600)
+
+    def remove(self) -> None:
+        """With the cache's lock. A held shelf only loses its pin."""
+        (self.folder / PIN).unlink(missing_ok=True)
+        if not self.busy:
+            shutil.rmtree(self.folder)
+            with suppress(OSError):
+                self.folder.parent.rmdir()

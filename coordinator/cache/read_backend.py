@@ -1,0 +1,120 @@
+"""Reading a repository from the nearest source: this node's cache, those of its peers, the store."""
+
+from __future__ import annotations
+
+import threading
+from base64 import b64decode
+from collections.abc import Iterator, Sequence
+from copy import copy
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from cw_snapshot.coordinator.cache.forwarding_backend import Forwarding
+from cw_snapshot.coordinator.cache.node_cache import Cache
+from cw_snapshot.coordinator.cache.peers import Peer
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import Backend, StoredObject
+from cw_snapshot.storage.errors import ObjectMissingError
+from cw_snapshot.storage.pages import Bytes
+
+_STORE = ""
+"""Among the names of nodes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Whereabouts:
+    """Where a job's objects are cached; fit for JSON."""
+
+    job: str
+    peers: dict[str, tuple[str, int, str]] = field(repr=False)
+    """By node: host, port and key."""
+    objects: dict[str, tuple[int, list[str]]]
+    """By name: bytes, and the nodes that have it."""
+    small: dict[str, str] = field(default_factory=dict, repr=False)
+    """Config, keys and commits by name, in base64."""
+    whole: bool = False
+    """The reader needs no other objects, so listings leave the store alone."""
+
+
+class NearestFirst(Forwarding):
+    """Writes go to the store.
+
+    :param node: this node, whose cache is `own`.
+    """
+
+    def __init__(self, url: str, where: Whereabouts, node: str = "", own: Cache | None = None) -> None:
+        super().__init__(url)
+        self.where = where
+        self._node, self._own = node, own
+        self._small = {name: b64decode(text) for name, text in where.small.items()}
+        self._sizes = {name: size for name, (size, _) in where.objects.items()}
+        self._sizes |= {name: len(data) for name, data in self._small.items()}
+        self._peers = {name: Peer(where.job, *peer) for name, peer in where.peers.items()}
+        self._only: Sequence[str] = ()
+        self._lock = threading.Lock()
+        self.source_bytes = {"cache": 0, "peers": 0, "store": 0}
+
+    def head(self, name: str) -> int | None:
+        return self._sizes[name] if name in self._sizes else super().head(name)
+
+    def list(self, prefix: str) -> Iterator[StoredObject]:
+        if not self.where.whole:
+            return super().list(prefix)
+        return (StoredObject(name, size, 0) for name, size in self._sizes.items() if name.startswith(prefix))
+
+    def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
+        if name in self._small:
+            return self._small[name][offset:][:length]
+        error: CwError = ObjectMissingError(name=name, store="the caches")
+        evidence = []
+        for source in self._only or self._sources(name):
+            try:
+                if source == _STORE:
+                    kind, data = "store", super().get_range(name, offset, length)
+                else:
+                    kind = "cache" if source == self._node else "peers"
+                    data = self._cached(source, name, offset, length)
+            except OSError as failure:
+                evidence.append(f"the cache of {source}: {failure}")
+            except CwError as failure:
+                error = failure
+            else:
+                with self._lock:
+                    self.source_bytes[kind] += len(data)
+                return data
+        error.evidence += evidence
+        raise error
+
+    def replicas(self, name: str) -> Iterator[Backend]:
+        for source in self._sources(name):
+            view = copy(self)
+            view._only = [source]
+            yield view
+
+    def _sources(self, name: str) -> Sequence[str]:
+        nodes = sorted(self.where.objects.get(name, (0, []))[1], key=lambda node: node != self._node)
+        silent = [node for node in nodes if self._peers[node].failed]
+        return [*(node for node in nodes if node not in silent), _STORE, *silent]
+
+    def _cached(self, node: str, name: str, offset: int, length: int | None) -> Bytes:
+        size = self._sizes[name]
+        length = max(0, size - offset) if length is None else length
+        if node == self._node and self._own:
+            data = np.empty(length, np.uint8).data
+            with self._own.open(self.where.job, name) as file:
+                file.seek(offset)
+                if file.readinto(data) != length:
+                    raise OSError(f"{name} is truncated")
+        else:
+            data = self._peers[node].read(name, offset, length)
+        # Readers of packs verify each chunk, and turn to `replicas`.
+        addressed = length == size and not name.startswith(layout.PACKS)
+        if addressed and layout.content_digest(data) != layout.digest_of(name):
+            raise OSError(f"{name} is damaged")
+        return data
+
+    def close(self) -> None:
+        for peer in self._peers.values():
+            peer.close()

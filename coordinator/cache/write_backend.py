@@ -1,0 +1,117 @@
+"""Storing a tree in the node's cache first, while the upload follows at the store's pace."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import ExitStack, suppress
+
+from cw_snapshot.coordinator.cache.forwarding_backend import Forwarding
+from cw_snapshot.coordinator.cache.node_cache import Shelf
+from cw_snapshot.coordinator.thread_priority import yield_to_job
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.errors import StoreError
+from cw_snapshot.storage.pages import Bytes
+
+_UPLOADERS = 2
+_LOOK_SECONDS = 0.1
+
+
+class CacheDamagedError(CwError):
+    """{path} was damaged or deleted before its upload.
+
+    Fix: check the disk or memory behind `cache_dir`, and take again.
+    """
+
+    code = "cache-damaged"
+    exit_code = ExitCode.INTEGRITY
+
+
+class WriteBehind(Forwarding):
+    """For one `TreeWriter`. Unlike other backends, nothing is durable before :meth:`drain` returns.
+
+    The store still gets an index or manifest only after all packs before it. Once the cache fails, packs go
+    straight to the store.
+    """
+
+    def __init__(self, url: str, shelf: Shelf) -> None:
+        super().__init__(url)
+        self._shelf = shelf
+        self._closed, self._lock, self._held = threading.Event(), threading.Lock(), ExitStack()
+        self._target = self._store().abandoned_when(self._closed.is_set)
+        self._pool = ThreadPoolExecutor(_UPLOADERS, "cw-behind", initializer=yield_to_job)
+        self._uploads: dict[Future[None], int] = {}
+        self._failures: list[Exception] = []
+        self.troubles: list[str] = []
+        """Why the cache lacks something."""
+        self._in_cache(lambda: self._held.enter_context(shelf.held()))
+
+    def _in_cache(self, action: Callable[[], object]) -> bool:
+        try:
+            if not self.troubles:
+                action()
+                return True
+        except (OSError, CwError) as error:
+            self.troubles.append(error.message if isinstance(error, CwError) else str(error))
+        return False
+
+    def put(self, name: str, data: Bytes) -> None:
+        cached = self._in_cache(lambda: self._shelf.put(name, data))
+        if not cached and self._failures:  # it can be neither recoverable nor durable
+            raise self._failures[0]
+        if not name.startswith(layout.PACKS):
+            kept = bytes(data)
+            self._later(lambda: self._target.put(name, kept), len(kept), in_order=True)
+        elif cached:
+            digest = layout.content_digest(data)
+            self._later(lambda: self._target.put(name, self._read(name, digest)), len(data), in_order=False)
+        else:
+            super().put(name, data)
+
+    def _read(self, name: str, digest: str) -> bytes:
+        with suppress(OSError):
+            data = self._shelf.path(name).read_bytes()
+            if layout.content_digest(data) == digest:
+                return data
+        raise CacheDamagedError(path=self._shelf.path(name))
+
+    def delete(self, name: str) -> None:
+        def delete() -> None:
+            with suppress(StoreError):  # an interim index, which a prune can merge
+                self._store().delete(name)
+
+        with suppress(OSError):
+            self._shelf.path(name).unlink()
+        self._later(delete, 0, in_order=True)
+
+    def _later(self, action: Callable[[], None], size: int, *, in_order: bool) -> None:
+        def run() -> None:
+            wait(earlier)
+            try:
+                if not self._failures and not self._closed.is_set():
+                    action()
+            except Exception as error:
+                self._failures.append(error)
+
+        with self._lock:
+            earlier = list(self._uploads) if in_order else []
+            self._uploads[self._pool.submit(run)] = size
+
+    def drain(self, progress: Callable[[int, int], None]) -> None:
+        """Wait until the store has everything, or raise the first error of an upload.
+
+        :param progress: gets bytes done and total bytes; may raise to end the wait.
+        """
+        total = sum(self._uploads.values())
+        while (left := wait(self._uploads, _LOOK_SECONDS).not_done) and not self._failures:
+            progress(total - sum(self._uploads[upload] for upload in left), total)
+        if self._failures:
+            raise self._failures[0]
+
+    def close(self) -> None:
+        """Give up the remaining uploads, without waiting for the store."""
+        self._closed.set()
+        self._pool.shutdown(wait=False)
+        self._held.close()

@@ -1,0 +1,291 @@
+"""The nodes of a cluster, and calling their agents."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from itertools import count
+from pathlib import Path
+from typing import Any, TypeVar
+
+import grpc
+
+from cw_snapshot.coordinator.input_files import read_cluster_file
+from cw_snapshot.coordinator.node.jobs.logs import LogBlock
+from cw_snapshot.coordinator.protocol.tls import Identity
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire import remote_errors, service
+from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
+from cw_snapshot.coordinator.records.requester import origin, who
+from cw_snapshot.coordinator.trusted_paths import check_file
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.given_path import given_path
+
+SCHEMA = "cw-snapshot/cluster/1"
+_ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s:/]+):\d{1,5}")
+CALL = timedelta(seconds=10)
+"""Timeout for calls that an agent answers immediately."""
+_SETTLE = timedelta(seconds=3)
+"""A paused job may be waiting for the other nodes' answers."""
+_WITNESSES = 5
+_channels = count()
+
+
+class ClusterFileError(CwError):
+    """The cluster file {path} can't be used: {why}
+
+    Fix: `cw-snapshot lab up` writes one for a lab; docs/guides/cluster.md describes the format.
+    """
+
+    code = "cluster-file"
+    exit_code = ExitCode.USAGE
+
+
+class NoClusterError(CwError):
+    """No cluster was named.
+
+    Fix: set CW_SNAPSHOT_CLUSTER to a cluster file; `cw-snapshot lab up` prints a lab's.
+    """
+
+    code = "no-cluster"
+    exit_code = ExitCode.USAGE
+
+
+class NodeUnknownError(CwError):
+    """The cluster has no node {node}; it has {nodes}.
+
+    Fix: name one of these.
+    """
+
+    code = "node-unknown"
+    exit_code = ExitCode.NOT_FOUND
+
+
+class NodeUnreachableError(CwError):
+    """The agent of node {node} at {address} does not answer: {why}
+
+    Fix: check the node and the network to it. `cw-snapshot agent` must be running there.
+    """
+
+    code = "node-unreachable"
+    exit_code = ExitCode.ABORTED
+
+
+class AgentTooOldError(CwError):
+    """The agent of node {node} is too old for this.
+
+    Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
+    """
+
+    code = "agent-too-old"
+    exit_code = ExitCode.REFUSED
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """The agents' addresses and our TLS identity."""
+
+    nodes: Mapping[str, str]
+    """Name of each node, and HOST:PORT of its agent."""
+    identity: Identity
+    witnesses: Mapping[str, str] = field(default_factory=dict)
+    """The nodes that keep new leases, in the same form."""
+
+    @classmethod
+    def load(cls, path: Path) -> Cluster:
+        """:raises ClusterFileError: it is not a valid cluster file."""
+        try:
+            check_file(path)
+            data: dict[str, Any] = read_cluster_file(path)
+            if data["schema"] != SCHEMA:
+                raise ClusterFileError(path=path, why=f"its schema is {data['schema']}, not {SCHEMA}")
+            names = ("authority", "certificate", "key")
+            identity = Identity(*(path.parent / given_path(str(data[name])) for name in names))
+            nodes = {str(name): str(address) for name, address in data["nodes"].items()}
+        except OSError as error:
+            raise ClusterFileError(path=path, why=error.strerror) from error
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            raise ClusterFileError(path=path, why=f"{type(error).__name__}: {error}") from error
+        for node, address in nodes.items():
+            if not _ADDRESS.fullmatch(address):
+                raise ClusterFileError(path=path, why=f"{address!r} of node {node} is not HOST:PORT")
+        witnesses = data.get("witnesses", list(nodes)[:_WITNESSES])
+        if not isinstance(witnesses, list) or not all(isinstance(w, str) and w in nodes for w in witnesses):
+            raise ClusterFileError(path=path, why="`witnesses` must be a list of names from `nodes`")
+        return cls(nodes, identity, {node: nodes[node] for node in witnesses})
+
+    def only(self, nodes: Iterable[str]) -> Cluster:
+        """A subset of the cluster. Unknown nodes are ignored."""
+        return replace(self, nodes={node: self.nodes[node] for node in nodes if node in self.nodes})
+
+    def address(self, node: str) -> str:
+        """:raises NodeUnknownError: there is no such node."""
+        if node not in self.nodes:
+            raise NodeUnknownError(node=node, nodes=", ".join(self.nodes))
+        return self.nodes[node]
+
+    @contextmanager
+    def connect(self, nodes: Sequence[str]) -> Iterator[dict[str, AgentClient]]:
+        """Channels to the agents of some nodes."""
+        addresses = {node: self.address(node) for node in dict.fromkeys(nodes)}
+        credentials = self.identity.client()
+        clients = {node: AgentClient(node, address, credentials) for node, address in addresses.items()}
+        try:
+            yield clients
+        finally:
+            wait_for(_close_all(clients.values()))
+
+
+class AgentClient:
+    """The agent of one node."""
+
+    def __init__(self, node: str, address: str, credentials: grpc.ChannelCredentials) -> None:
+        self.node = node
+        self.address = address
+        self.metadata = ((service.WHO, json.dumps(origin() | who())),)
+        # The certificate must be this node's, not just any from the same authority.
+        name = ("grpc.ssl_target_name_override", node)
+        # https_proxy is set for traffic leaving the cluster; gRPC would send calls to agents there too.
+        options = [*service.KEEPALIVE, name, ("grpc.enable_http_proxy", 0)]
+        self.channel = wait_for(_channel(address, credentials, options))
+
+    def describe(self, job: str = "", limit: timedelta = CALL) -> wire.NodeFacts:
+        """:param job: the node reports whether this job runs there, and its newest epoch."""
+        facts: wire.NodeFacts = self._call("Describe", wire.DescribeRequest(job=job), limit)
+        return facts
+
+    def start(self, request: wire.StartRequest) -> wire.JobFacts:
+        facts: wire.JobFacts = self._call("Start", request, CALL)
+        return facts
+
+    def job(self, job: str, tree: int, limit: timedelta = CALL) -> wire.JobFacts:
+        facts: wire.JobFacts = self._call("Job", wire.JobQuery(job=job, tree=tree), limit)
+        return facts
+
+    def log(self, job: str, tree: int, offset: int, tail: int | None) -> LogBlock:
+        """:param tail: start this many lines from the end; None to use `offset`."""
+        request = wire.LogQuery(job=job, tree=tree, offset=offset, tail_lines=tail)
+        found: wire.LogBlock = self._call("Log", request, CALL)
+        return LogBlock(found.data, found.offset, found.ended, found.path)
+
+    def links(self, job: str, tree: int) -> list[dict[str, Any]]:
+        """See :func:`cw_snapshot.coordinator.node.monitoring.nic_usage.of_processes`."""
+        found: wire.LinkFacts = self._call("Links", wire.JobQuery(job=job, tree=tree), CALL)
+        processes: list[dict[str, Any]] = json.loads(found.processes)
+        return processes
+
+    def end(self, job: str, tree: int, grace: timedelta, incarnation: int = 0) -> wire.JobFacts:
+        """:param incarnation: stop only this one; 0 for any."""
+        request = wire.EndRequest(
+            job=job, grace_seconds=grace.total_seconds(), tree=tree, incarnation=incarnation
+        )
+        facts: wire.JobFacts = self._call("End", request, CALL + 2 * grace)
+        return facts
+
+    def settle(self, operation: str, verdict: str | None) -> wire.SettleFacts:
+        """:param verdict: to be written unless the node has one."""
+        request = wire.SettleRequest(operation=operation, verdict=verdict)
+        facts: wire.SettleFacts = self._call("Settle", request, _SETTLE)
+        return facts
+
+    def answer(self, standby: str, word: Mapping[str, Any]) -> None:
+        self._call("Answer", wire.StandbyAnswer(standby=standby, json=json.dumps(word)), CALL)
+
+    def notice(self, job: str) -> None:
+        self._call("Notice", wire.JobQuery(job=job, tree=0), CALL)
+
+    def ask(self, topic: str, question: Mapping[str, Any], limit: timedelta = CALL) -> dict[str, Any]:
+        """See :mod:`cw_snapshot.coordinator.node.topics`."""
+        reply = self._call("Ask", wire.Question(topic=topic, json=json.dumps(question)), limit)
+        return dict(json.loads(reply.json))
+
+    def _call(self, name: str, request: Any, limit: timedelta) -> Any:
+        """:raises NodeUnreachableError: there is no answer.
+        :raises RemoteError: the call failed on the node."""
+
+        async def called() -> Any:
+            return await service.call(self.channel, name)(
+                request, timeout=limit.total_seconds(), metadata=self.metadata
+            )
+
+        try:
+            return wait_for(called())
+        except grpc.RpcError as error:
+            raise self.told(error) from error
+
+    def told(self, error: grpc.RpcError) -> CwError:
+        """Convert a failed call into one of our errors."""
+        call: Any = error  # grpc.aio errors carry the call's status
+        details = call.details() or ""
+        if call.code() is grpc.StatusCode.FAILED_PRECONDITION:
+            return remote_errors.from_text(details, self.node)
+        if call.code() is grpc.StatusCode.UNIMPLEMENTED:
+            return AgentTooOldError(node=self.node)
+        return NodeUnreachableError(node=self.node, address=self.address, why=_why(details))
+
+
+def _why(details: str) -> str:
+    """gRPC's reason for an unanswered call, without its addresses and layers."""
+    return details.rpartition("remote host: ")[2] or "no reason is given"
+
+
+async def _channel(
+    address: str, credentials: grpc.ChannelCredentials, options: Sequence[tuple[str, Any]]
+) -> grpc.aio.Channel:
+    """A channel belongs to the loop that it was made on."""
+    # By default gRPC prints events that we report ourselves, such as an agent that stops. It reads this
+    # variable once, at its first channel. Jobs must not inherit it.
+    quiet = next(_channels) == 0 and "GRPC_VERBOSITY" not in os.environ
+    if quiet:
+        os.environ["GRPC_VERBOSITY"] = "ERROR"
+    try:
+        return grpc.aio.secure_channel(address, credentials, options=options)
+    finally:
+        if quiet:
+            del os.environ["GRPC_VERBOSITY"]
+
+
+async def _close_all(clients: Iterable[AgentClient]) -> None:
+    await asyncio.gather(*(client.channel.close() for client in clients))
+
+
+_ASKED_AT_ONCE = 128
+
+_K = TypeVar("_K")
+_T = TypeVar("_T")
+
+
+def ask_all(questions: Mapping[_K, Callable[[], _T]], *, only_reads: bool = False) -> dict[_K, _T | CwError]:
+    """Run calls with bounded concurrency. Returns an answer or an error for each.
+
+    :param only_reads: they change nothing, so a signal need not wait for them, nor for a dead node.
+    """
+
+    def one(question: Callable[[], _T]) -> _T | CwError:
+        try:
+            return question()
+        except CwError as error:
+            return error
+
+    pool = ThreadPoolExecutor(_ASKED_AT_ONCE)
+    try:
+        return dict(zip(questions, pool.map(one, questions.values()), strict=True))
+    finally:
+        pool.shutdown(wait=not only_reads)
+
+
+def answers_of(answers: Mapping[_K, _T | CwError]) -> dict[_K, _T]:
+    """The answers of :func:`ask_all`, or the first error among them."""
+    found = {}
+    for key, answer in answers.items():
+        if isinstance(answer, CwError):
+            raise answer
+        found[key] = answer
+    return found

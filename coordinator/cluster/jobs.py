@@ -1,0 +1,400 @@
+"""Start, stop and query jobs that run on several nodes."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from functools import partial
+
+from cw_snapshot.coordinator.cluster import leases, start_checks
+from cw_snapshot.coordinator.cluster.agents import CALL, Cluster, NodeUnreachableError, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.interrupted_migration import MoveUndecidedError, located
+from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, without_store_keys
+from cw_snapshot.coordinator.node.jobs.start import StartRequest, is_torchrun, job_environment
+from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
+from cw_snapshot.coordinator.records.jobs.local import now_text
+from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError
+from cw_snapshot.coordinator.resource_limits import callers_limits
+from cw_snapshot.coordinator.slurm_allocation import allocation_end, labels_here
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots
+from cw_snapshot.snapshot.tuning import inherited
+
+_INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
+"""gloo, NCCL and TensorPipe select a network interface by these variables."""
+_ALL_NICS = "^lo,mgmt,docker,virbr"
+"""For our net plugin, which would otherwise use only NCCL's interface."""
+_DEFAULT_PORT = 29400
+"""torchrun's default (torch/distributed/run.py). Jobs have their own pid namespaces but share the network."""
+_LAST_WORD = timedelta(seconds=2)
+"""Timeout for nodes that need not answer. A dead one delays every `run` and `stop` by this much."""
+_ASK = timedelta(seconds=5)
+"""How often to ask the nodes whether a job is still running."""
+
+
+class ClusterJobRunsError(CwError):
+    """Job {job} is already running on {nodes}.
+
+    Fix: `cw-snapshot stop {job}` first. `cw-snapshot run --job-id OTHER` starts a new job beside it.
+    """
+
+    code = "cluster-job-runs"
+    exit_code = ExitCode.REFUSED
+
+
+class JobMayRunError(CwError):
+    """Job {job} has ended on {ended}. It may still run on {silent}: no answer from there.
+
+    Fix: bring these nodes back and stop the job again. Name those you know are dead with --assume-dead NODE.
+    """
+
+    code = "job-may-run"
+    exit_code = ExitCode.ABORTED
+
+
+class NoJobInterfaceError(CwError):
+    """Node {node} has no address that a job could use; it has {interfaces}.
+
+    Fix: give the node an address, or name an interface with `cw-snapshot run --interface`.
+    """
+
+    code = "no-job-interface"
+    exit_code = ExitCode.REFUSED
+
+
+def refuse_if_running(
+    job: str,
+    nodes: Sequence[str],
+    cluster: Cluster,
+    assume_dead: Sequence[str] = (),
+    operation: str = "",
+    *,
+    patient: bool = True,
+) -> Cluster:
+    """Ask the cluster whether an earlier incarnation still runs, or another one is about to.
+
+    :param nodes: where it ran. These must answer. All others are asked too, because another machine may have
+        moved the job since; of those, the ones whose agent is merely slow must answer.
+    :param assume_dead: need not answer. If one does, its answer counts.
+    :param operation: that asks.
+    :param patient: False if those others need not answer, even if they are only slow.
+    :return: the nodes that have answered.
+    :raises ClusterJobRunsError, NodesMayRunJobError, JobIsRestoredError: it runs, may run, or will.
+    """
+    needed = [node for node in dict.fromkeys(nodes) if node not in assume_dead]
+    answers, slow = ask_patiently(job, cluster, needed, assume_dead if patient else cluster.nodes)
+    if running := [node for node, answer in answers.items() if _running_trees(answer)]:
+        raise ClusterJobRunsError(job=job, nodes=", ".join(running))
+    _refuse_if_restored(job, answers, operation)
+    silent = [f"{node}: is not in the cluster any more" for node in needed if node not in answers]
+    silent += [
+        f"{node}: {answer.message}"
+        for node, answer in answers.items()
+        if node in needed and isinstance(answer, CwError)
+    ]
+    silent += [f"{node}: {ProbeResult.LISTENS.value}" for node in slow if node not in needed]
+    if silent:
+        raise NodesMayRunJobError(job=job, evidence=silent)
+    return cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
+
+
+def vacant(job: str, cluster: Cluster) -> list[str]:
+    """The nodes that say that they neither run a tree of the job nor restore one."""
+    return [
+        node
+        for node, answer in ask_everybody(job, cluster, ()).items()
+        if not (isinstance(answer, CwError) or answer.running_trees or answer.restores)
+    ]
+
+
+def _refuse_if_restored(
+    job: str, answers: Mapping[str, wire.NodeFacts | CwError], operation: str = ""
+) -> None:
+    for answer in answers.values():
+        if not isinstance(answer, CwError) and (others := set(answer.restores) - {operation}):
+            raise JobIsRestoredError(job=job, operation=min(others))
+
+
+def ask_everybody(job: str, cluster: Cluster, needed: Collection[str]) -> dict[str, wire.NodeFacts | CwError]:
+    """Ask every node about a job. Optional nodes get a shorter timeout."""
+    with cluster.connect(list(cluster.nodes)) as clients:
+        return ask_all(
+            {
+                node: partial(client.describe, job, CALL if node in needed else _LAST_WORD)
+                for node, client in clients.items()
+            }
+        )
+
+
+def ask_patiently(
+    job: str, cluster: Cluster, needed: Collection[str] = (), assume_dead: Collection[str] = ()
+) -> tuple[dict[str, wire.NodeFacts | CwError], list[str]]:
+    """As :func:`ask_everybody`, but agents that are up get the full time. Names those that need more."""
+
+    def slow(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
+        errors = {n: a.message for n, a in answers.items() if isinstance(a, NodeUnreachableError)}
+        late = [n for n, why in errors.items() if "Deadline Exceeded" in why and n not in assume_dead]
+        signs = ask_all({node: partial(probe, cluster.address(node)) for node in late})
+        return [node for node in late if signs[node] is ProbeResult.LISTENS]
+
+    answers = ask_everybody(job, cluster, needed)
+    if not (again := slow({node: answer for node, answer in answers.items() if node not in needed})):
+        return answers, []
+    later = ask_everybody(job, cluster.only(again), again)
+    return answers | later, slow(later)
+
+
+def _running_trees(answer: wire.NodeFacts | CwError) -> Sequence[int]:
+    return [] if isinstance(answer, CwError) else answer.running_trees
+
+
+def trees_of(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | CwError]:
+    """Each tree's state, or its node's error. In a stopped job, an unreachable tree counts as lost."""
+    with cluster.connect([n for n in job.nodes if n in cluster.nodes or not job.stopped]) as clients:
+        calls = {t: partial(clients[n].job, job.id, t) for t, n in enumerate(job.nodes) if n in clients}
+        answers = ask_all(calls, only_reads=True)
+    if job.stopped:
+        told = {tree: answer for tree, answer in answers.items() if not isinstance(answer, CwError)}
+        return {t: told.get(t, wire.JobFacts(state=wire.JobFacts.LOST)) for t in range(len(job.nodes))}
+    return answers
+
+
+def follow(
+    jobs: ClusterJobs, job: ClusterJob, cluster: Cluster
+) -> tuple[ClusterJob, dict[int, wire.JobFacts | CwError]]:
+    """As :func:`trees_of`, wherever this incarnation has moved, even while we ask; with its record."""
+    try:
+        now = located(jobs, job, cluster)
+        while True:
+            job = now if now.incarnation == job.incarnation else job
+            trees, before, now = trees_of(job, cluster), now, located(jobs, job, cluster)
+            if now.nodes == before.nodes or now.incarnation != job.incarnation:
+                return job, trees
+    except MoveUndecidedError as error:
+        return job, dict.fromkeys(range(len(job.nodes)), error)
+
+
+def stays_so(
+    jobs: ClusterJobs, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
+) -> bool:
+    """After :func:`follow`: whether no restore is under way, or has finished since, and all nodes answer."""
+    return not jobs.is_changing(job.id) and follow(jobs, jobs.find(job.id) or job, cluster) == (job, trees)
+
+
+def note_if_ended(
+    jobs: ClusterJobs, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
+) -> None:
+    """After :func:`follow`: take a job out of the index if all its nodes say that it does not run."""
+    down = not any(isinstance(t, CwError) or t.state == wire.JobFacts.RUNNING for t in trees.values())
+    if down and stays_so(jobs, job, trees, cluster):
+        jobs.note_end(job)
+
+
+def may_run(jobs: ClusterJobs, job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> bool:
+    """Whether every tree of a job runs, as far as its nodes answer.
+
+    :param tell: receives the reason when one does not.
+    """
+    try:
+        job, trees = follow(jobs, job, cluster)
+        note_if_ended(jobs, job, trees, cluster)
+    except CwError as error:
+        tell(f"job {job.id}: {error.message}")
+        return True
+    for answer in trees.values():
+        if isinstance(answer, CwError):
+            tell(f"job {job.id}: {answer.message}")
+        elif answer.state != wire.JobFacts.RUNNING:
+            return False
+    return True
+
+
+@dataclass(slots=True)
+class StillRuns:
+    """Checks whether the whole job is running. Cheap to call often: it rarely queries the nodes."""
+
+    jobs: ClusterJobs
+    job: ClusterJob
+    cluster: Cluster
+    _asked: float = 0.0
+    _ran: bool = True
+
+    def __call__(self) -> bool:
+        if time.monotonic() - self._asked > _ASK.total_seconds():
+            self._ran = self._ask()
+            self._asked = time.monotonic()
+        return self._ran
+
+    def _ask(self) -> bool:
+        """A job that is being recovered, or may be, still counts."""
+        with suppress(CwError):
+            job, trees = follow(self.jobs, self.jobs.find(self.job.id) or self.job, self.cluster)
+            if any(not isinstance(t, CwError) and t.state != wire.JobFacts.RUNNING for t in trees.values()):
+                return not stays_so(self.jobs, job, trees, self.cluster)
+        return True
+
+
+def end(
+    job: str, nodes: Sequence[str], cluster: Cluster, grace: timedelta, assume_dead: Collection[str] = ()
+) -> list[tuple[str, wire.JobFacts]]:
+    """Stop all trees of a job in parallel, including those that another machine started.
+
+    :param nodes: where its trees are as far as we know, in their order.
+    :param grace: between SIGTERM and SIGKILL.
+    :param assume_dead: need not answer. On one that does the job is ended too.
+    :return: node and end of each tree.
+    :raises JobMayRunError: a node does not answer; the others have ended theirs.
+    :raises JobIsRestoredError: it would run again in a moment.
+    """
+    trees = [(tree, node) for tree, node in enumerate(nodes) if node not in assume_dead]
+    answers, _ = ask_patiently(job, cluster, (), assume_dead)
+    _refuse_if_restored(job, answers)
+    for node, answer in answers.items():
+        trees += [(tree, node) for tree in _running_trees(answer) if (tree, node) not in trees]
+    reached = cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
+    ends: dict[tuple[int, str], wire.JobFacts | CwError] = {}
+    while left := [each for each in trees if each not in ends]:
+        with cluster.connect([node for _, node in left]) as clients:
+            ends |= ask_all({(t, n): partial(clients[n].end, job, t, grace) for t, n in left})
+        trees += _moved_away(job, ends, reached)
+    silent = {node: end for (_, node), end in ends.items() if isinstance(end, NodeUnreachableError)}
+    if silent:
+        ended = dict.fromkeys(node for _, node in trees if node not in silent)
+        raise JobMayRunError(
+            job=job,
+            ended=", ".join(ended) or "no node",
+            silent=", ".join(silent),
+            evidence=[error.message for error in silent.values()],
+        )
+    return [(node, facts) for (_, node), facts in answers_of(ends).items()]
+
+
+def _moved_away(
+    job: str, ends: Mapping[tuple[int, str], wire.JobFacts | CwError], cluster: Cluster
+) -> list[tuple[int, str]]:
+    """Trees that a move took elsewhere during their grace time, with their new nodes."""
+    ended = {(t, facts.incarnation) for (t, _), facts in ends.items() if not isinstance(facts, CwError)}
+    answers = ask_everybody(job, cluster, ())
+    others = [(t, n) for n, answer in answers.items() for t in _running_trees(answer) if (t, n) not in ends]
+    with cluster.connect([node for _, node in others]) as clients:
+        found = ask_all({(t, n): partial(clients[n].job, job, t) for t, n in others})
+    return [
+        (t, n)
+        for (t, n), facts in found.items()
+        if not isinstance(facts, CwError) and (t, facts.incarnation) in ended
+    ]
+
+
+def job_addresses(node: str, facts: wire.NodeFacts, interface: str | None) -> tuple[str, list[str]]:
+    """The interface of a node that a job uses, and its addresses, IPv4 first.
+
+    :param interface: None for the first that is not for management.
+    """
+    found = {i.name: list(i.addresses) for i in facts.interfaces}
+    if interface is None:
+        interface = next((name for name in found if not name.startswith("mgmt")), None)
+    if interface is None or not found.get(interface):
+        raise NoJobInterfaceError(node=node, interfaces=", ".join(found) or "none")
+    return interface, sorted(found[interface], key=lambda address: ":" in address)
+
+
+def start(
+    cluster: Cluster,
+    jobs: ClusterJobs,
+    request: StartRequest,
+    nodes: Sequence[str],
+    environment: Mapping[str, str],
+    interface: str | None = None,
+    assume_dead: Sequence[str] = (),
+) -> ClusterJob:
+    """Start one tree on each node. When one can't be started, the others are ended.
+
+    :param environment: the caller's.
+    :param interface: that the job uses on every node; None for the first that is not for management.
+    """
+    if len(set(nodes)) != len(nodes):
+        raise UsageError(what="a node is named twice in --nodes")
+    environment = with_net_key(without_store_keys(environment, request.pass_env))
+    if interface is None and "NCCL_SOCKET_IFNAME" not in environment:
+        environment = {"CWSNAP_NET_IFNAME": _ALL_NICS, **environment}
+    if request.nproc_per_node is not None and is_torchrun(request.command):
+        raise UsageError(what="--nproc-per-node starts the ranks by itself; give it to torchrun instead")
+    if request.lease:
+        leases.check(cluster, request.lease)
+    with jobs.alone(request.job):
+        known = jobs.find(request.job)
+        awake = refuse_if_running(request.job, known.may_run_on if known else [], cluster, assume_dead)
+        with cluster.connect(nodes) as clients:
+            facts = answers_of(ask_all({node: client.describe for node, client in clients.items()}))
+            chosen = {node: job_addresses(node, facts[node], interface) for node in nodes}
+            record = ClusterJob(
+                id=request.job,
+                incarnation=known.incarnation + 1 if known else 0,
+                nodes=list(nodes),
+                command=list(request.command),
+                started=now_text(),
+                user=request.user or "",
+                labels=labels_here(request.labels, environment),
+                ends=allocation_end(environment),
+            )
+            if request.user:
+                with callers_limits():
+                    request = replace(request, inherited=inherited.of_process(os.getpid()))
+            master = chosen[nodes[0]][1][0]
+            wanted = {
+                node: _start_request(request, record, tree, master, chosen[node][0], environment)
+                for tree, node in enumerate(nodes)
+            }
+            record = replace(record, start_findings=start_checks.findings(request, clients, wanted))
+            starts = {tree: partial(clients[node].start, wanted[node]) for tree, node in enumerate(nodes)}
+            answers = {}
+            try:
+                with leases.starting(record, cluster.only([*awake.nodes, *nodes]), request.lease):
+                    jobs.save(record)
+                    answers = ask_all(starts)
+                    answers_of(answers)
+            except CwError:
+                started = [t for t, answer in answers.items() if not isinstance(answer, CwError)]
+                ask_all({t: partial(clients[nodes[t]].end, request.job, t, timedelta()) for t in started})
+                raise
+            if request.lease:
+                record = jobs.note(record, lease=request.lease.total_seconds())
+    return record
+
+
+def _start_request(
+    request: StartRequest,
+    record: ClusterJob,
+    rank: int,
+    master: str,
+    interface: str,
+    environment: Mapping[str, str],
+) -> wire.StartRequest:
+    job = job_environment(
+        environment, nnodes=len(record.nodes), node_rank=rank, address=master, port=_DEFAULT_PORT
+    )
+    for variable in _INTERFACE_VARIABLES:
+        job.setdefault(variable, interface)
+    if request.gpu:
+        job |= for_snapshots(request.job, rank, job) | {WANTS_LIBRARIES: "1"}
+    return wire.StartRequest(
+        job=request.job,
+        command=request.command,
+        environment=job,
+        folder=str(request.folder.absolute()),
+        user=request.user or "",
+        labels=request.labels,
+        allow_io_uring=request.allow_io_uring,
+        incarnation=record.incarnation,
+        nproc_per_node=request.nproc_per_node or 0,
+        node_rank=rank,
+        nnodes=len(record.nodes),
+        inherited=request.inherited.to_wire() if request.inherited else "",
+    )

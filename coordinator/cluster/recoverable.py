@@ -1,0 +1,259 @@
+"""Which snapshots of a job a recovery can still have, and from where."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from functools import partial
+from importlib import import_module
+from typing import Literal, TypeVar
+
+from cw_snapshot.coordinator.cache.node_cache import DURABLE, PARTNER, SUPERSEDED
+from cw_snapshot.coordinator.cache.pins import Pin, config_and_keys
+from cw_snapshot.coordinator.cache.read_backend import NearestFirst, Whereabouts
+from cw_snapshot.coordinator.cache.repository import CachedRepository
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.cache_inventory import BRIEFLY, Pinned, Stock
+from cw_snapshot.coordinator.cluster.cached_snapshots import is_visible, ordered_with
+from cw_snapshot.coordinator.open_repository import given_keys, repository_name, repository_url
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import ASKERS, Backend
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.order import stand_in
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import (
+    IntegrityError,
+    RepositoryNotFoundError,
+    SnapshotNotFoundError,
+    StoreError,
+)
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef, check_identity, is_snapshot_id
+
+_PATIENCE = timedelta(seconds=1)
+_FOR_NEWER = timedelta(seconds=30)
+"""How long to wait for a store that has a newer snapshot than the caches, or may have."""
+_STORE_FAILED = (StoreError, RepositoryNotFoundError, IntegrityError, TimeoutError)
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    commit: Commit
+    level: Literal["durable", "recoverable"]
+
+
+@dataclass(frozen=True, slots=True)
+class Sources:
+    snapshots: list[Candidate]
+    """Newest first."""
+    notes: list[str]
+    """About newer snapshots that were passed over, or may have been."""
+    repository: CachedRepository
+    """What to restore them from."""
+
+
+@contextmanager
+def sources(
+    settings: Settings,
+    cluster: Cluster,
+    job: str,
+    alive: Sequence[str],
+    patience: timedelta = _PATIENCE,
+    *,
+    members: Collection[str] | None = None,
+) -> Iterator[Sources]:
+    """The snapshots of the job with this id that the nodes `alive` and the store can provide.
+
+    :param patience: how long to wait for the store if the caches have the newest snapshot.
+    :param members: the job's nodes, if not all `alive`. One that it has left hears of no later take.
+    :raises CwError: the store fails and the caches have nothing, or the keys don't open the repository.
+    """
+    check_identity("job id", job)
+    search = _Search(settings, cluster, job, alive, patience, members=alive if members is None else members)
+    snapshots = search.candidates()
+    with closing(search.backend()) as backend:
+        yield Sources(snapshots, search.notes, CachedRepository(backend, search.opened, search.whole))
+
+
+def _aside(work: Callable[[], _T]) -> Future[_T]:
+    """In a thread that nobody waits for, not even at exit: a store may hang."""
+    future: Future[_T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="store", daemon=True).start()
+    return future
+
+
+@dataclass(frozen=True, slots=True)
+class _Listing:
+    store: Backend
+    small: dict[str, str]
+    snapshots: set[str]
+    bad: set[str]
+
+
+def _list_store(url: str, job: str) -> _Listing:
+    def ids(prefix: str) -> set[str]:
+        return set(filter(is_snapshot_id, (o.name.rpartition("/")[2] for o in store.list(f"{prefix}{job}/"))))
+
+    store = open_backend(url)
+    small = _aside(partial(config_and_keys, store))
+    snapshots, bad = (_aside(partial(ids, prefix)) for prefix in (layout.SNAPSHOTS, layout.BAD))
+    if store.head(layout.CONFIG) is None:
+        raise RepositoryNotFoundError(store=store.location)
+    return _Listing(store, small.result(), snapshots.result(), bad.result())
+
+
+def _is_kept_current(one: Pinned, members: Collection[str]) -> bool:
+    """Whether a later take would have removed or flagged it. A partner stands in for a dead lone node."""
+    return any(node in members for node in one.nodes) or (PARTNER in one.flags and len(one.nodes) == 1)
+
+
+class _Search:
+    """Asks the store and the caches at once, and opens the repository from whichever answers."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        cluster: Cluster,
+        job: str,
+        alive: Sequence[str],
+        patience: timedelta,
+        *,
+        members: Collection[str],
+    ) -> None:
+        self._url, self._job, self._patience = repository_url(settings), job, patience
+        if self._url.startswith("s3://"):
+            import_module("cw_snapshot.storage.backends.s3_open")  # slow, but not the store's fault
+        self._begun, listing = time.monotonic(), _aside(partial(_list_store, self._url, job))
+        self._stock = stock = Stock(cluster, alive, job, BRIEFLY)
+        self.whole: dict[str, Whereabouts] = {}
+        self.notes = [f"the cached snapshot of {take} is damaged" for take in sorted(stock.damaged)]
+        self.notes += [
+            f"the cache of {node} could not be asked: {error.message}"
+            for node, error in stock.errors.items()
+            if error.code not in ("agent-too-old", "unknown-topic")
+        ]
+        pinned = [one for _, one in sorted(stock.pinned.items())]
+        here = [
+            p for p in pinned if p.pin.repository == repository_name(settings) and not stock.missing(p.pin)
+        ]
+        if not any(_is_kept_current(p, members) for p in here):
+            self._patience = max(patience, _FOR_NEWER)
+        self._listing = self._from_store(listing, here, newer=all(SUPERSEDED in p.flags for p in here))
+        self._small = self._listing.small if self._listing else here[-1].pin.small
+        self._pinned = [p for p in pinned if p.pin.small[layout.CONFIG] == self._small[layout.CONFIG]]
+        offline = NearestFirst(self._url, Whereabouts(job, {}, {}, self._small, whole=True))
+        self.opened = Repository.open(offline, given_keys(settings))
+
+    def _from_store(self, answer: Future[_T], cached: Sequence[object], *, newer: bool) -> _T | None:
+        """The answer, or None and a note if it does not come and there is something `cached` instead."""
+        if not cached:
+            return answer.result()
+        limit = max(self._patience, _FOR_NEWER if newer else timedelta()).total_seconds()
+        try:
+            return answer.result(max(0, self._begun + limit - time.monotonic()))
+        except _STORE_FAILED as error:
+            why = getattr(error, "message", f"no answer within {limit:g} s").rstrip(".")
+            more = ", although it has a newer one" if newer else ""
+            self.notes.append(f"the store could not be asked ({why}): only cached snapshots count{more}")
+            return None
+
+    def candidates(self) -> list[Candidate]:
+        listing = self._listing
+        flagged = {one.pin.snapshot for one in self._pinned if DURABLE in one.flags}
+        durable = listing.snapshots if listing else flagged
+        faults = dict.fromkeys(listing.bad if listing else (), "it is marked as bad")
+        commits: dict[str, Commit] = {}
+        for one in self._pinned:
+            if (snapshot := one.pin.snapshot) in flagged - durable:  # it was deleted
+                continue
+            try:
+                commits[snapshot] = one.pin.draft(self.opened.sealer)
+            except IntegrityError as error:
+                self.notes.append(f"in the caches: {error.message}")
+                continue
+            if fault := self._locate(one, in_store=listing is not None and snapshot in durable):
+                faults[snapshot] = fault
+        if listing:
+            self._read_commits(listing, commits, faults)
+        seen = list(filter(is_visible, commits.values()))
+        drafts = [commit for commit in seen if commit.snapshot not in durable]
+        found: list[Candidate] = []
+        for commit in reversed(ordered_with([c for c in seen if c.snapshot in durable], drafts)):
+            if commit.snapshot not in faults:
+                found.append(Candidate(commit, "durable" if commit.snapshot in durable else "recoverable"))
+            elif not found:
+                self.notes.append(f"snapshot {commit.snapshot} can't be used: {faults[commit.snapshot]}")
+        return found
+
+    def _locate(self, one: Pinned, *, in_store: bool) -> str:
+        """Note where a pinned snapshot is. Returns why it can't be had, if so."""
+        pin, missing = one.pin, self._stock.missing(one.pin)
+        if missing and in_store:  # by the store's index, because a prune may have moved its chunks
+            return ""
+        if missing and not self._store_has(pin, missing):
+            return f"no living node has {len(missing)} of its {len(pin.objects)} objects"
+        config = {layout.CONFIG: self._small[layout.CONFIG]}
+        self.whole[pin.snapshot] = replace(self._stock.whereabouts(pin.objects), small=config, whole=True)
+        return ""
+
+    def _store_has(self, pin: Pin, names: Sequence[str]) -> bool:
+        if listing := self._listing:
+            answer = _aside(lambda: all(listing.store.head(name) == pin.objects[name] for name in names))
+            with suppress(*_STORE_FAILED):
+                return answer.result(_FOR_NEWER.total_seconds())
+        return False
+
+    def _read_commits(self, listing: _Listing, commits: dict[str, Commit], faults: dict[str, str]) -> None:
+        """Add the snapshots that only the store has."""
+        refs = [SnapshotRef(self._job, snapshot) for snapshot in listing.snapshots - commits.keys()]
+        if not refs:
+            return
+        cached = [commits[snapshot] for snapshot in self.whole if snapshot not in faults]
+        older = {snapshot for commit in cached for snapshot in commit.before}
+        newer = any(ref.snapshot not in older for ref in refs)
+        stored = Repository(listing.store, self.opened.config)
+        self._begun = time.monotonic()
+        read = self._from_store(_aside(partial(_read_all, stored, refs)), cached, newer=newer) or {}
+        commits |= {ref.snapshot: found for ref, found in read.items() if isinstance(found, Commit)}
+        known = list(commits.values())
+        for ref, found in read.items():
+            if isinstance(found, IntegrityError):
+                commits[ref.snapshot], faults[ref.snapshot] = stand_in(ref, known), found.message
+
+    def backend(self) -> NearestFirst:
+        objects = {name: size for one in self._pinned for name, size in one.pin.objects.items()}
+        pins = [one.pin for one in self._pinned if one.pin.snapshot in self.whole]
+        small = {pin.ref.name: pin.small[pin.ref.name] for pin in pins}
+        return NearestFirst(self._url, replace(self._stock.whereabouts(objects), small=small))
+
+
+def _read_all(
+    repository: Repository, refs: Sequence[SnapshotRef]
+) -> dict[SnapshotRef, Commit | IntegrityError]:
+    """As `Repository.read_commits`, whose threads the interpreter would wait for at exit."""
+    found: dict[SnapshotRef, Commit | IntegrityError] = {}
+
+    def read(some: Sequence[SnapshotRef]) -> None:
+        for ref in some:
+            try:
+                with suppress(SnapshotNotFoundError):
+                    found[ref] = repository.read_commit(ref)
+            except IntegrityError as error:
+                found[ref] = error
+
+    for reader in [_aside(partial(read, refs[at::ASKERS])) for at in range(ASKERS)]:
+        reader.result()
+    return found

@@ -1,0 +1,45 @@
+"""Asking the nodes of a new job for their findings, before any of them starts a tree
+(docs/guides/snapshots.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from cw_snapshot.coordinator.cluster.agents import AgentClient, ask_all
+from cw_snapshot.coordinator.node.jobs.start import StartRequest
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.jobs import start_findings
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding, Severity
+
+_TOO_OLD = ("unknown-topic", "agent-too-old")
+
+
+def findings(
+    request: StartRequest, clients: Mapping[str, AgentClient], trees: Mapping[str, wire.StartRequest]
+) -> list[dict[str, Any]]:
+    """The findings of the command and of all nodes, as the job's record keeps them.
+
+    :param trees: what each node is about to start.
+    :raises StartRefusedError: there are some, and the request is strict.
+    :raises CwError: a node does not answer, or its own settings refuse the start.
+    """
+
+    def ask(node: str) -> dict[str, Any]:
+        question = {"job": request.job, "gpu": request.gpu, "environment": dict(trees[node].environment)}
+        return clients[node].ask("start", question, deadlines.PLAN)  # it may wait for the driver
+
+    found = list(request.findings)
+    for node, answer in ask_all({node: partial(ask, node) for node in trees}, only_reads=True).items():
+        if not isinstance(answer, CwError):
+            found += start_findings.read(answer["findings"], node)
+        elif answer.code not in _TOO_OLD:
+            raise answer
+        elif request.strict or request.gpu:  # only then is there something that the user relies on
+            what = "an agent is too old to check a start, so the job may be on TCP, or never be taken"
+            found.append(Finding("agent-too-old", Severity.WARNING, what, node, "upgrade that agent"))
+    return start_findings.to_keep(request.job, found, strict=request.strict)

@@ -1,0 +1,84 @@
+"""Wait for a multi-node job to end."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.jobs import follow, stays_so
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.errors import CwError, ExitCode
+
+_POLL = timedelta(seconds=1)
+_NAMES = {
+    wire.JobFacts.ENDED: "ended",
+    wire.JobFacts.LOST: "lost",
+    wire.JobFacts.UNKNOWN: "unknown",
+    wire.JobFacts.RUNNING: "running",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class EndedJob:
+    """A job whose trees have all ended."""
+
+    job: ClusterJob
+    facts: Mapping[int, wire.JobFacts]
+
+    @property
+    def exit_code(self) -> int:
+        """The highest exit status of any tree; 1 if a tree was killed with its init and has none."""
+        if any(one.state != wire.JobFacts.ENDED for one in self.facts.values()):
+            return int(ExitCode.INTERNAL)
+        return max((one.exit_code for one in self.facts.values()), default=0)
+
+    def to_json(self) -> dict[str, Any]:
+        trees = [
+            {
+                "tree": tree,
+                "node": self.job.nodes[tree],
+                "state": _NAMES[one.state],
+                "exit_code": one.exit_code,
+                "signal": one.signal,
+            }
+            for tree, one in sorted(self.facts.items())
+        ]
+        return {
+            "id": self.job.id,
+            "incarnation": self.job.incarnation,
+            "exit_code": self.exit_code,
+            "trees": trees,
+        }
+
+
+def wait(
+    state_dir: Path, job: ClusterJob, cluster: Cluster, tell: Callable[[str], None], poll: timedelta = _POLL
+) -> EndedJob:
+    """Wait until no tree of a job is running, even in an incarnation that starts meanwhile.
+
+    Also waits for unreachable nodes, which may still run the job.
+
+    :param tell: receives one notice for each unreachable node.
+    """
+    silent: set[str] = set()
+    jobs = ClusterJobs(state_dir)
+    while True:
+        job, trees = follow(jobs, jobs.find(job.id) or job, cluster)
+        facts: dict[int, wire.JobFacts] = {}
+        for tree, answer in trees.items():
+            if not isinstance(answer, CwError):
+                facts[tree] = answer
+                silent.discard(job.nodes[tree])
+            elif job.nodes[tree] not in silent:
+                silent.add(job.nodes[tree])
+                tell(f"{answer.message}; waiting for it")
+        ended = sum(one.state != wire.JobFacts.RUNNING for one in facts.values()) == len(job.nodes)
+        if ended and stays_so(jobs, job, trees, cluster):
+            return EndedJob(job, facts)
+        time.sleep(poll.total_seconds())

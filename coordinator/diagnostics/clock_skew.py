@@ -1,0 +1,30 @@
+"""Warn about clock skew. It does not affect snapshot order, but it misleads readers and daily retention
+rules."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import UTC, datetime
+
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.catalog.order import clock_notes, in_order
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import snapshot_time
+
+
+def notes_of_job(repository: Repository, job: str) -> list[str]:
+    """A line for each snapshot of a job whose time can't be right."""
+    now = datetime.now(UTC)
+    commits, _ = repository.read_commits(repository.list_snapshots(job))
+    return clock_notes(in_order(commits, now), now)
+
+
+def notes_of_take(repository: Repository, job: str, snapshot: str) -> list[str]:
+    """The notes for a new snapshot. Never raises, because the snapshot is already durable."""
+    with suppress(CwError):
+        # Compare ids first, which costs one request. The predecessor matters only if they are out of order.
+        if snapshot_time(snapshot) < max(
+            snapshot_time(ref.snapshot) for ref in repository.list_snapshots(job)
+        ):
+            return [note for note in notes_of_job(repository, job) if note.startswith(f"{job}/{snapshot}")]
+    return []

@@ -1,0 +1,78 @@
+"""Whether the network between this machine and other nodes passes restored TCP connections.
+
+Both ends take part, since a reset does not say whether the peer or a firewall sent it. The flow goes to the
+agent's own port, so that only the missing SYN sets it apart from the call that prepares it.
+"""
+
+from __future__ import annotations
+
+import socket
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+
+from cw_snapshot.coordinator.cluster.agents import CALL, AgentClient, Cluster, ask_all
+from cw_snapshot.coordinator.node.monitoring.flow_probe import establish
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding, Severity
+
+_CODE = "restored-flows"
+_NODES = 4
+"""How many are tried. A cluster has one kind of network."""
+_FIX = (
+    "let the network pick up such flows: Calico without its eBPF mode, no firewall rule against new "
+    "connections without a SYN, and net.netfilter.nf_conntrack_tcp_loose = 1; see docs/guides/kubernetes.md"
+)
+
+
+def check_flows(cluster_file: Path, limit: timedelta = CALL / 2) -> list[Finding]:
+    """For `doctor`; nothing if the cluster has no other node.
+
+    :param limit: how long the echo may take.
+    """
+    try:
+        cluster = Cluster.load(cluster_file)
+        with cluster.connect(list(cluster.nodes)[:_NODES]) as clients:
+            probes = {node: partial(_probe, client, limit) for node, client in clients.items()}
+            answers = ask_all(probes, only_reads=True)
+    except CwError as error:
+        return [_untried(error.message)]
+    found = [_untried(one.message) if isinstance(one, CwError) else one for one in answers.values() if one]
+    return [one for one in found if one.severity is not Severity.OK] or found
+
+
+def _untried(why: str) -> Finding:
+    return Finding(_CODE, Severity.OK, f"not checked whether restored TCP connections pass: {why}")
+
+
+def _probe(client: AgentClient, limit: timedelta) -> Finding | None:
+    host, _, port = client.address.rpartition(":")
+    try:
+        family, *_, theirs = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as route, socket.socket(family) as end:
+            route.connect(theirs)  # sends nothing
+            if (ours := route.getsockname()[0]) == theirs[0]:
+                return None
+            end.bind((ours, 0))
+            establish(end, (), theirs)
+            seconds = (CALL + limit).total_seconds()
+            question = {"own": theirs[:2], "peer": end.getsockname()[:2], "seconds": seconds}
+            if problem := client.ask("flow-echo", question)["problem"]:
+                return _untried(f"node {client.node}: {problem}")
+            why = _silence(end, limit)
+    except OSError as error:
+        return _untried(f"node {client.node}: {error}")
+    if why:
+        what = "the network stops TCP flows without a SYN: a restored job loses its connections between nodes"
+        return Finding(_CODE, Severity.WARNING, what, f"{ours} to node {client.node}: {why}", _FIX)
+    return Finding(_CODE, Severity.OK, f"restored TCP connections pass to node {client.node}")
+
+
+def _silence(end: socket.socket, limit: timedelta) -> str:
+    """Why no echo comes; empty if it does."""
+    end.settimeout(limit.total_seconds())
+    try:
+        end.sendall(b"?")
+        return "" if end.recv(1) else "closed"
+    except OSError as error:
+        return error.strerror or f"no answer in {limit.total_seconds():g} s"

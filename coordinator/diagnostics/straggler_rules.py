@@ -1,0 +1,247 @@
+"""Who do all others wait for? Pure; docs/internals/stragglers.md gives the reasons for these rules."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from itertools import pairwise
+from statistics import median
+from typing import Any, Literal, NamedTuple
+
+SLICES = 20
+LEAST_SECONDS = 5
+_LATE = 0.2
+"""The share of their time that the others must lose. Equal ranks that share busy processors reach 0.14."""
+_CLEAR = 3
+"""How many times that share must exceed its own scatter."""
+_SLOWER = 8
+_BUSY = 0.2
+"""The share of the time that a sender must wait for a link that is `_SLOWER` times slower."""
+_SHOWN = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """`none`: the ranks were measured, and are equal. `unknown`: the evidence says why there is no answer."""
+
+    kind: Literal["rank", "node", "link", "none", "unknown"]
+    node: str | None = None
+    """The node to leave. For a link, None unless the slow end is known."""
+    rank: int | None = None
+    link: str | None = None
+    evidence: list[str] = field(default_factory=list)
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+class Rank(NamedTuple):
+    number: int
+    node: str
+    pid: int
+
+
+class Mark(NamedTuple):
+    """A rank's own clock, and its total time inside collectives, in seconds."""
+
+    at: float
+    inside: float
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """A communicator."""
+
+    size: int
+    marks: Mapping[Rank, Mapping[int, Mark]]
+    """By the number of the next collective."""
+    timed: bool = True
+    """False once a rank has sent to itself, as in an all-to-all: NCCL then reports wrong times."""
+
+
+class End(NamedTuple):
+    node: str
+    nic: str
+
+    def __str__(self) -> str:
+        return f"{self.node}:{self.nic}"
+
+
+@dataclass(frozen=True, slots=True)
+class Lane:
+    """A connection of the net plugin, as its sender saw it."""
+
+    source: End
+    target: End
+    samples: int
+    """Seconds in which it delivered something."""
+    busy: float
+    """The share of the time with chunks in flight."""
+    rate: float
+    """Bytes per second of that time."""
+    chunk_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class _Split:
+    """A group, divided at the widest gap between its ranks' times inside collectives."""
+
+    late: list[Rank]
+    waiting: list[Rank]
+    share: float
+    with_longest: float
+    """The widest gap if the longest slice counts, as a share of the time."""
+    steady: bool
+    collectives: int
+    seconds: float
+
+    def __str__(self) -> str:
+        return (
+            f"{_names(self.waiting)} waited {self.share:.0%} of the time for {_names(self.late)} "
+            f"({self.collectives} collectives in {self.seconds:.0f} s)"
+        )
+
+
+def unknown(*evidence: str) -> Verdict:
+    return Verdict("unknown", evidence=list(evidence[:_SHOWN]))
+
+
+def judge(groups: Sequence[Group], lanes: Sequence[Lane]) -> Verdict:
+    """Ranks come first: a starved process also slows its lanes, but a slow link keeps all ranks waiting."""
+    groups = [group for group in groups if group.size > 1]
+    timed = [group for group in groups if group.timed]
+    ranks = _judge_ranks(timed)
+    if ranks.node is not None:
+        return ranks
+    if len(timed) < len(groups):
+        # Ranks that wait for a late one in an untimed communicator look equal in all others.
+        why = "NCCL gives no true times for a communicator that has done an all-to-all, or sent to itself"
+        ranks = unknown(why, *(ranks.evidence if timed else ()))
+    return _judge_links(lanes, ranks_equal=ranks.kind == "none") or ranks
+
+
+def _judge_ranks(groups: Sequence[Group]) -> Verdict:
+    if not groups:
+        return unknown("no rank reports collectives: set NCCL_PROFILER_PLUGIN (docs/guides/network.md)")
+    for group in groups:
+        if len(group.marks) != group.size:
+            return unknown(f"{len(group.marks)} processes report for a communicator of {group.size} ranks")
+    splits = [split for group in groups if (split := _best_split(group))]
+    everyone = {rank for group in groups for rank in group.marks}
+    if everyone != {rank for split in splits for rank in split.late + split.waiting}:
+        return unknown(f"too few collectives: it takes {SLICES} of them, over at least {LEAST_SECONDS} s")
+    uneven = sorted((split for split in splits if split.share >= _LATE), key=lambda split: -split.share)
+    if not uneven:
+        if _compared_with(min(everyone), splits) != everyone:
+            return unknown("too few collectives join all ranks; those that could be compared are equal")
+        if any(split.with_longest >= _LATE for split in splits):
+            return unknown("there was one long wait: a pause, or too few steps in this time")
+        most = max(split.share for split in splits)
+        why = f"the latest ranks cost the others {most:.0%} of the time; {_LATE:.0%} counts as slow"
+        return Verdict("none", evidence=[why])
+    # A rank that waits in one communicator comes late to the next, through no fault of its own.
+    late = {rank for split in uneven if split.steady for rank in split.late}
+    late -= {rank for split in uneven for rank in split.waiting}
+    nodes = {rank.node for rank in late}
+    if not late:
+        return unknown("no rank is steadily the last", *map(str, uneven))
+    if len(nodes) > 1 or (len(late) > 1 and nodes == {rank.node for rank in everyone}):
+        return unknown("several ranks are late", *map(str, uneven))
+    evidence = [str(split) for split in uneven if late.intersection(split.late)][:_SHOWN]
+    first = min(late)
+    if len(late) > 1:
+        return Verdict("node", first.node, evidence=evidence)
+    has_neighbours = any(rank.node == first.node for rank in everyone - late)
+    return Verdict("rank" if has_neighbours else "node", first.node, first.number, evidence=evidence)
+
+
+def _compared_with(rank: Rank, splits: Sequence[_Split]) -> set[Rank]:
+    """Directly or through others. The ranks of a slow node are equal among themselves."""
+    found, before = {rank}, 0
+    while len(found) > before:
+        before = len(found)
+        for split in splits:
+            if not found.isdisjoint(ranks := split.late + split.waiting):
+                found.update(ranks)
+    return found
+
+
+def _best_split(group: Group) -> _Split | None:
+    """That of the newer half if a rank became slow only then, else that of the whole time."""
+    common = sorted(set.intersection(*(set(marks) for marks in group.marks.values())))
+    whole, newer = _split(group, common), _split(group, common[len(common) // 2 :])
+    return newer if newer and newer.steady and not (whole and whole.steady) else whole
+
+
+def _split(group: Group, numbers: Sequence[int]) -> _Split | None:
+    def passed(start: int, end: int) -> float:
+        return max(1e-6, median(marks[end].at - marks[start].at for marks in group.marks.values()))
+
+    if len(numbers) <= SLICES or (seconds := passed(numbers[0], numbers[-1])) < LEAST_SECONDS:
+        return None
+    slices = list(pairwise(numbers[i * (len(numbers) - 1) // SLICES] for i in range(SLICES + 1)))
+    lengths = [passed(*one) for one in slices]
+    inside = {
+        rank: [marks[end].inside - marks[start].inside for start, end in slices]
+        for rank, marks in group.marks.items()
+    }
+    # The longest slice may hold a snapshot's pause, which finds some ranks inside a collective and some not.
+    longest = lengths.index(max(lengths))
+    total = {rank: sum(times) - times[longest] for rank, times in inside.items()}
+    order = sorted(total, key=total.__getitem__)
+    gap, cut = max((total[order[i]] - total[order[i - 1]], i) for i in range(1, len(order)))
+    late, waiting = order[:cut], order[cut:]
+    shares = sorted(
+        (median(inside[rank][i] for rank in waiting) - max(inside[rank][i] for rank in late)) / length
+        for i, length in enumerate(lengths)
+    )
+    usual = median(shares)
+    steady = shares[1] >= _LATE / 2 and usual >= _CLEAR * median(abs(share - usual) for share in shares)
+    share = gap / sum(sorted(lengths)[:-1])
+    with_longest = max(more - less for less, more in pairwise(sorted(map(sum, inside.values())))) / seconds
+    return _Split(late, waiting, share, with_longest, steady, numbers[-1] - numbers[0], seconds)
+
+
+def _names(ranks: Sequence[Rank]) -> str:
+    if len(ranks) > 3:
+        return f"{len(ranks)} ranks"
+    return ", ".join(f"rank {rank.number} on {rank.node}".removesuffix(" on -") for rank in sorted(ranks))
+
+
+def _judge_links(lanes: Sequence[Lane], *, ranks_equal: bool) -> Verdict | None:
+    by_link: dict[tuple[End, End], list[Lane]] = defaultdict(list)
+    for lane in lanes:
+        if lane.samples >= LEAST_SECONDS and lane.source.node != lane.target.node:
+            by_link[lane.source, lane.target].append(lane)
+    # A link is as good as its best connection.
+    links = [max(found, key=lambda lane: lane.rate) for found in by_link.values()]
+    links.sort(key=lambda link: link.rate)
+    if not links:
+        return None
+    fastest = {(link.source.node, link.target.node): link for link in links}
+    typical = links[len(links) // 2]
+    slow, evidence = [], []
+    for link in links:
+        busy = max(lane.busy for lane in by_link[link.source, link.target])
+        # Other nodes' links are a fair measure only if no process is starved.
+        others = [fastest[link.source.node, link.target.node], *([typical] if ranks_equal else [])]
+        if busy >= _BUSY and (better := next((one for one in others if _is_slower(link, one)), None)):
+            slow.append(link)
+            evidence.append(f"{_pace(link)} and is busy {busy:.0%} of the time; {_pace(better)}")
+    if not slow:
+        return None
+    shared = set.intersection(*({link.source, link.target} for link in slow))
+    if len(shared) == 1:
+        (end,) = shared
+        return Verdict("link", end.node, link=str(end), evidence=evidence[:_SHOWN])
+    return Verdict("link", link=f"{slow[0].source} -> {slow[0].target}", evidence=evidence[:_SHOWN])
+
+
+def _is_slower(link: Lane, other: Lane) -> bool:
+    """By both measures: small chunks lower the rate, and large ones take longer."""
+    return link.rate * _SLOWER < other.rate and link.chunk_seconds > other.chunk_seconds * _SLOWER / 2
+
+
+def _pace(link: Lane) -> str:
+    return f"{link.source} -> {link.target} delivers {link.rate * 8e-6:,.1f} Mbit/s"

@@ -1,0 +1,129 @@
+"""Check that a restored job makes progress: every rank uses CPU time, and nothing has failed."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.records.jobs.local import JobStore, JobView
+from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.kernel.tree import Member
+
+_POLL = timedelta(milliseconds=100)
+
+
+@dataclass(frozen=True, slots=True)
+class Rank:
+    """One rank while it was watched; of a job without ranks, all its processes together."""
+
+    rank: int | None
+    processes: int
+    cpu_seconds: float
+
+
+@dataclass(slots=True)
+class DrillReport:
+    """The result of a drill."""
+
+    job: str
+    snapshot: str
+    restore_seconds: float = 0.0
+    watched_seconds: float = 0.0
+    ended: str = ""
+    """How the job ended while it was watched; empty if it kept running."""
+    ranks: list[Rank] = field(default_factory=list)
+    output_bytes: int = 0
+    """What it printed into its logs."""
+    changed_files: list[str] = field(default_factory=list)
+    """Files whose content at the snapshot is lost. The drill used them as they are now; a restore asks what
+    to do (`--files`)."""
+    read_only: list[str] = field(default_factory=list)
+    """File systems that could only be protected by making them read-only."""
+    problems: list[str] = field(default_factory=list)
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+def watch(report: DrillReport, stores: Sequence[JobStore], run_for: timedelta) -> None:
+    """Watch a job for a while and record its activity in the report.
+
+    :param stores: one for each of its trees.
+    """
+    printed = _printed(report.job, stores)
+    living: list[Member] = []
+    for store in stores:
+        with suppress(tree.TreeGoneError, procfs.ProcessGoneError):  # it has ended already
+            living += tree.find(store.find(report.job).record.root_pid).living
+    ranks = ranks_of(living, _rank)
+    before = {rank: _cpu(processes) for rank, processes in ranks.items()}
+    begun = time.monotonic()
+    while not (ended := _ended(report.job, stores)):
+        if time.monotonic() - begun >= run_for.total_seconds():
+            break
+        time.sleep(_POLL.total_seconds())
+    report.watched_seconds = round(time.monotonic() - begun, 3)
+    report.output_bytes = _printed(report.job, stores) - printed
+    if ended:
+        report.ended = ended[0].describe()
+        report.problems += [
+            f"the job {view.describe()}" for view in ended if view.exit_code != 0 or view.signal
+        ]
+        return
+    for rank, processes in ranks.items():
+        used = _cpu(processes) - before[rank]
+        report.ranks.append(Rank(rank, len(processes), round(used, 6)))
+        if used <= 0:
+            name = "the job" if rank is None else f"rank {rank}"
+            pids = ", ".join(str(m.ns_pid) for m in processes)
+            report.problems.append(f"{name} (pid {pids}) used no CPU time")
+
+
+def _ended(job: str, stores: Sequence[JobStore]) -> list[JobView]:
+    """The trees that have ended."""
+    return [view for store in stores if not (view := store.find(job)).runs]
+
+
+def ranks_of(
+    members: Sequence[Member], rank_of: Callable[[Member], int | None]
+) -> dict[int | None, list[Member]]:
+    """Group processes by the rank in their environment. Without ranks, all form one group."""
+    found: dict[int | None, list[Member]] = {}
+    for member in members:
+        found.setdefault(rank_of(member), []).append(member)
+    if len(found) > 1:
+        found.pop(None, None)  # launchers, which only wait
+    return dict(sorted(found.items(), key=lambda group: group[0] or 0))
+
+
+def _rank(member: Member) -> int | None:
+    with suppress(OSError, ValueError):
+        for word in Path(f"/proc/{member.pid}/environ").read_bytes().split(b"\0"):
+            if word.startswith(b"RANK="):
+                return int(word[5:])
+    return None
+
+
+def _cpu(members: Sequence[Member]) -> float:
+    """Seconds that processes have run, to the nanosecond: a rank that only waits for others wakes rarely."""
+    total = 0
+    for member in members:
+        with suppress(procfs.ProcessGoneError, OSError):
+            for thread in procfs.thread_ids(member.pid):
+                path = f"/proc/{member.pid}/task/{thread}/schedstat"
+                total += int(Path(path).read_text().split()[0])
+    return total / 1e9
+
+
+def _printed(job: str, stores: Sequence[JobStore]) -> int:
+    """Bytes in the logs of all trees."""
+    total = 0
+    for store in stores:
+        with suppress(OSError):
+            total += Path(store.find(job).record.log).stat().st_size
+    return total

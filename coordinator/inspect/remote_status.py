@@ -1,0 +1,154 @@
+"""Asking the repository and the nodes about many jobs, within a time limit. Changes nothing."""
+
+from __future__ import annotations
+
+import multiprocessing
+import signal
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from datetime import UTC, datetime, timedelta
+from typing import TypeVar
+
+from cw_snapshot.coordinator.inspect.risk import Event
+from cw_snapshot.coordinator.open_repository import open_repository
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
+from cw_snapshot.storage.catalog.order import in_order, stand_in
+from cw_snapshot.storage.catalog.owners import owner_of_commit
+from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+
+RECENT = 20
+"""How many snapshots of each job to read: each costs a request."""
+_REQUESTS, _FEWEST = 4000, 3
+"""With many jobs, read fewer of each to stay near this many requests."""
+_JOBS_AT_ONCE = 16
+
+T = TypeVar("T")
+
+
+def within(limit: timedelta, items: Callable[[], Iterator[T]]) -> tuple[list[T], str]:
+    """The items that come in time, and why the rest did not (empty if all did).
+
+    Forks, because a thread that hangs on a store or a mount can't be ended. The caller must have no threads.
+    """
+    context = multiprocessing.get_context("fork")
+    ours, theirs = context.Pipe(duplex=False)
+
+    def send() -> None:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        ours.close()
+        try:
+            for item in items():
+                theirs.send([item])
+            theirs.send("")
+        except Exception as error:
+            theirs.send(describe(error))
+
+    child, found = context.Process(target=send), list[T]()
+    deadline = time.monotonic() + limit.total_seconds()
+    child.start()
+    theirs.close()
+    try:
+        while (left := deadline - time.monotonic()) > 0:
+            if ours.poll(min(left, 3600)):  # poll(2) counts milliseconds in an int
+                if isinstance(got := ours.recv(), str):
+                    return found, got
+                found += got
+        return found, f"no complete answer within {limit.total_seconds():g} s"
+    except EOFError:
+        return found, "the process that read it died"
+    finally:
+        child.kill()
+        child.join()
+        ours.close()
+
+
+def describe(error: Exception) -> str:
+    """An error as text; ours include their fix."""
+    return str(error) if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
+
+
+def snapshots(
+    settings: Settings, running: Mapping[str, str], owners: Mapping[str, str]
+) -> Iterator[tuple[str, list[Event], list[str]]]:
+    """Each job's id, its recent snapshots in order, and what is wrong with unreadable ones.
+
+    :param running: the jobs to read first, each with the snapshot it was restored from.
+    :param owners: of the jobs that have a record here. Other owners' snapshots don't protect them.
+    """
+    repository = open_repository(settings)
+    refs = defaultdict[str, list[SnapshotRef]](list, {job: [] for job in running})
+    for ref in repository.list_snapshots():
+        refs[ref.job].append(ref)
+    bad = bad_snapshots(repository)
+    depth = min(RECENT, max(_FEWEST, _REQUESTS // max(1, len(refs))))
+
+    def read(job: str, depth: int = depth) -> tuple[str, list[Event], list[str]]:
+        wanted = {*refs[job][-depth:], *[ref for ref in refs[job] if ref not in bad][-1:]}
+        wanted.update(ref for ref in refs[job] if ref.snapshot == running.get(job))
+        commits, damaged = [], {}
+        for ref in sorted(wanted):
+            try:
+                commits.append(repository.read_commit(ref))
+            except SnapshotNotFoundError:  # retention was faster
+                continue
+            except IntegrityError as error:
+                damaged[ref] = error.message
+        own = [c for c in commits if job not in owners or owner_of_commit(c) == owners[job]]
+        if len(own) < len(commits) and depth < len(refs[job]):  # its own may be older
+            return read(job, len(refs[job]))
+        events = [
+            _event(c, "damaged" if c.ref in damaged else "marked bad" if c.ref in bad else "ok")
+            for c in in_order([*own, *(stand_in(ref, commits) for ref in damaged)], datetime.now(UTC))
+        ]
+        return job, events, list(damaged.values())
+
+    with ThreadPoolExecutor(_JOBS_AT_ONCE) as pool:
+        yield from pool.map(read, refs)
+
+
+def _event(commit: Commit, outcome: str) -> Event:
+    taken = commit.summary.get("take") or {}
+    pages, pause = taken.get("pages") or {}, taken.get("pause_seconds")
+    event = Event(commit.snapshot, "snapshot", commit.created.timestamp(), outcome, text=commit.name or "")
+    event.incarnation, event.pause = commit.incarnation, None if pause is None else float(pause)
+    if pages:
+        event.seen, event.stored = int(pages.get("seen_bytes", 0)), int(pages.get("stored_bytes", 0))
+    return event
+
+
+def states(settings: Settings, jobs: Sequence[ClusterJob]) -> Iterator[tuple[str, str, list[str]]]:
+    """Each job's id, its state, and the errors of its nodes. Unlike `ps`, this settles no move."""
+    from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
+    from cw_snapshot.coordinator.cluster.jobs import trees_of
+    from cw_snapshot.coordinator.protocol.wire.agent_pb2 import JobFacts
+
+    if settings.cluster is None:
+        raise NoClusterError()
+    cluster = Cluster.load(settings.cluster)
+
+    def ask(job: ClusterJob) -> tuple[str, str, list[str]]:
+        try:
+            answers = list(trees_of(job, cluster).values())
+        except CwError as error:
+            answers = [error]
+        except Exception as error:  # a damaged record may have any shape
+            return job.id, "unknown", [f"job {job.id}: {describe(error)}"]
+        if errors := [answer.message for answer in answers if isinstance(answer, CwError)]:
+            return job.id, "unknown", errors
+        trees = [answer for answer in answers if not isinstance(answer, CwError)]
+        found = {tree.state for tree in trees}
+        if JobFacts.RUNNING in found:
+            return job.id, "running" if len(found) == 1 else "partial", []
+        if found != {JobFacts.ENDED}:
+            return job.id, "lost", []
+        return job.id, "failed" if any(t.exit_code and not t.signal for t in trees) else "ended", []
+
+    with ThreadPoolExecutor(_JOBS_AT_ONCE) as pool:
+        for asked in as_completed([pool.submit(ask, job) for job in jobs]):
+            yield asked.result()

@@ -1,0 +1,128 @@
+"""Where a move goes, how long it will pause the job, and its report. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.service import MOVE_PROTOCOL
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot.findings import Finding
+
+_FIXED_SECONDS, _PROCESS_SECONDS = 0.2, 0.05
+"""Rough estimates for criu's dump and restore and the phases' round trips; not fitted to measurements."""
+_SUMS = (
+    "bytes",
+    "changing_bytes",
+    "ahead_bytes",
+    "changed_bytes",
+    "wire_bytes",
+    "adopted_bytes",
+    "poured_bytes",
+)
+TREE_FIELDS = (*_SUMS, "processes", "link_bytes_per_second", "ahead_pause_seconds")
+
+
+class NoSpareError(CwError):
+    """The cluster has too few spare nodes for job {job}.
+
+    Fix: name the destination with --to; it may run other jobs, or be a node that this job has left.
+    """
+
+    code = "no-spare"
+    exit_code = ExitCode.REFUSED
+
+
+@dataclass(frozen=True, slots=True)
+class MoveRequest:
+    """What the user asks for."""
+
+    job: str
+    sources: Sequence[str]
+    destinations: Sequence[str] = ()
+    """One for each source; none to choose spares."""
+    interface: str | None = None
+    """The sources' interface for the pages; None for the first that is not for management."""
+    force: bool = False
+
+    def check(self, job: ClusterJob) -> None:
+        """:raises UsageError: the nodes don't fit the job."""
+        nodes = ", ".join(dict.fromkeys(job.nodes))
+        if strangers := [node for node in self.sources if node not in job.nodes]:
+            raise UsageError(what=f"job {job.id} runs on {nodes}, not on {', '.join(strangers)}")
+        if self.destinations and len(self.destinations) != len(self.sources):
+            raise UsageError(what="--to needs one node for each node of --from, in the same order")
+        if taken := [node for node in self.destinations if node in job.nodes]:
+            raise UsageError(what=f"job {job.id} already runs on {', '.join(taken)}; --to needs other nodes")
+
+
+def choose_spares(job: str, count: int, answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
+    """The first idle nodes that the job has never left: it may have left because they were sick.
+
+    :raises NoSpareError: there are fewer than `count`.
+    """
+    reasons = {node: _not_spare(answer) for node, answer in answers.items()}
+    spares = [node for node, reason in reasons.items() if not reason]
+    if len(spares) < count:
+        raise NoSpareError(job=job, evidence=[f"{node}: {why}" for node, why in reasons.items() if why])
+    return spares[:count]
+
+
+def _not_spare(answer: wire.NodeFacts | CwError) -> str:
+    if isinstance(answer, CwError):
+        return "does not answer"
+    if answer.protocol < MOVE_PROTOCOL:
+        return f"its agent ({answer.version}) is too old"
+    if answer.running_jobs:
+        return f"runs {', '.join(answer.running_jobs)}"
+    return "the job has been there before" if answer.newest_epoch else ""
+
+
+@dataclass(slots=True)
+class MoveReport:
+    """A move, or its plan, as far as it got (docs/reference/json.md)."""
+
+    job: str
+    operation: str | None = None
+    trees: list[Facts] = field(default_factory=list)
+    """The moving ones."""
+    findings: list[Finding] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    pause_seconds: float | None = None
+    phase_seconds: Mapping[str, float] = field(default_factory=dict)
+    snapshot: str | None = None
+    """The one by which the job was restarted, if it could not move alive."""
+    retries: list[Facts] = field(default_factory=list)
+    """What ended each earlier attempt."""
+
+    @property
+    def predicted_pause_seconds(self) -> float | None:
+        """Of the slowest tree. Trees of one node measure their link together, so each knows its share."""
+        each = [
+            _FIXED_SECONDS
+            + _PROCESS_SECONDS * t["processes"]
+            + t["changing_bytes"] / t["link_bytes_per_second"]
+            for t in self.trees
+            if "changing_bytes" in t
+        ]
+        return round(max(each), 3) if each else None
+
+    def to_json(self) -> Facts:
+        known = [key for key in _SUMS if self.trees and all(key in tree for tree in self.trees)]
+        return {
+            "job": self.job,
+            "operation": self.operation,
+            "restarted": self.snapshot is not None,
+            "snapshot": self.snapshot,
+            "trees": self.trees,
+            "predicted_pause_seconds": self.predicted_pause_seconds,
+            "pause_seconds": self.pause_seconds,
+            **{key: sum(tree[key] for tree in self.trees) if key in known else None for key in _SUMS},
+            "phase_seconds": dict(self.phase_seconds),
+            "findings": [finding.to_json() for finding in self.findings],
+            "retries": self.retries,
+            "notes": self.notes,
+        }

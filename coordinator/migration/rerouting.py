@@ -1,0 +1,251 @@
+"""The addresses of a job in a move: what each tree must rewrite, translate and redirect. Pure.
+
+All remote addresses that come in are real ones (snapshot/network/translation/real_addresses.py), so each
+means one node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from ipaddress import ip_address
+from typing import Any
+
+from cw_snapshot.coordinator.operations.placement import Interfaces, paired
+from cw_snapshot.coordinator.protocol.node_requests import Readdressing
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel.net.tcp_diag import State
+from cw_snapshot.snapshot.network.translation.real_addresses import flow_of
+from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect
+from cw_snapshot.snapshot.tcp import in_transit
+from cw_snapshot.snapshot.tcp.in_transit import Unheld
+
+Sockets = Mapping[int, Sequence[Mapping[str, Any]]]
+"""Those of each moving tree, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes them."""
+
+_ANY = str(ip_address(0))
+_CONNECTING = f"{State.SYN_SENT:d}"
+_RECEIVING = ("established", f"{State.FIN_WAIT1:d}", f"{State.FIN_WAIT2:d}")
+"""States, as in `Sockets`."""
+_Port = tuple[str, str, int]
+"""Kind, address and port."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Survey:
+    """What all trees' routes are made from."""
+
+    sockets: Sockets
+    after: ClusterJob
+    peers: dict[str, list[Flow]]
+    """TCP connections to moving trees as their other ends have them, by those ends' address."""
+    outside: dict[int, list[Flow]]
+    """The TCP connections of each moving tree that can't be kept."""
+
+
+class Rerouting:
+    """One move of a job.
+
+    :param moves: the destination of each source node.
+    :param interfaces: of the job's nodes and the destinations.
+    """
+
+    def __init__(
+        self, job: ClusterJob, moves: Mapping[str, str], interfaces: Mapping[str, Interfaces]
+    ) -> None:
+        self._job, self._moves = job, moves
+        self._addresses = {n: [a for each in nics.values() for a in each] for n, nics in interfaces.items()}
+        self._own = {old: paired(interfaces[old], interfaces[new]) for old, new in moves.items()}
+        # An address that every node has, such as docker0's, does not move.
+        self._new = {old: new for own in self._own.values() for old, new in own.items() if old != new}
+        taken = {address for node in moves.values() for address in self._addresses[node]}
+        self._retired = sorted(taken & set(job.former_addresses))
+        self._former = {a: self._now(to) for a, to in job.former_addresses.items() if a not in taken}
+        self._surveyed: _Survey | None = None
+
+    def _now(self, address: str) -> str:
+        return self._new.get(address, address)
+
+    def readdressing(self, tree: int) -> Readdressing:
+        """How a moving tree's images change."""
+        return Readdressing(self._own.get(self._job.nodes[tree], {}), self._new, {}, self._former)
+
+    def findings(self, sockets: Sockets) -> list[Finding]:
+        """What the move would break."""
+        found = [finding for tree in sockets for finding in self._findings(tree, sockets)]
+        if lost := [a for a in self._retired if self._now(self._job.former_addresses[a]) != a]:
+            found.append(
+                Finding(
+                    "former-node",
+                    Severity.WARNING,
+                    "other ranks ran on the destination before the job was restored: new connections to "
+                    "their old address will no longer reach them",
+                    ", ".join(f"{a} leads to {self._job.former_addresses[a]}" for a in lost),
+                    "if the job still dials that address, for example as MASTER_ADDR, move to another node",
+                )
+            )
+        return list(dict.fromkeys(found))
+
+    def _findings(self, tree: int, sockets: Sockets) -> Iterator[Finding]:
+        node = self._job.nodes[tree]
+        outside = set(self._leading_outside(tree, sockets))
+        for flow, _ in _flows(sockets[tree]):
+            where, local = f"tree {tree}: {flow.kind} {flow.local}:{flow.local_port}", ip_address(flow.local)
+            if flow.local not in self._own[node] and not (local.is_loopback or local.is_unspecified):
+                yield Finding(
+                    "no-such-address",
+                    Severity.REFUSAL,
+                    f"the job uses an address of {node} for which {self._moves[node]} has no counterpart",
+                    where,
+                    "move to a node with the same interfaces and address families",
+                )
+            elif flow in outside:
+                yield _outside(flow.kind, f"{where} -> {flow.remote}:{flow.remote_port}")
+
+    def _leading_outside(self, tree: int, sockets: Sockets) -> Iterator[Flow]:
+        nodes, node = self._job.nodes, self._job.nodes[tree]
+        kept = {a for n in nodes if n not in self._moves for a in self._addresses[n]}
+        kept -= set(self._addresses[node])
+        ends = {
+            f[:3] for t in sockets for f, _ in _flows(sockets[t]) if nodes[t] == node or f.local in self._new
+        }
+        ends |= set(self._ports(sockets))
+        wild = {(kind, port) for kind, address, port in ends if ip_address(address).is_unspecified}
+        for flow, state in _flows(sockets[tree]):
+            if not flow.remote_port or flow.remote in kept or (flow.kind, *flow[3:]) in ends:
+                continue
+            loopback = ip_address(flow.local).is_loopback
+            # One that is connecting starts over. A peer that has closed may have been a process of the job.
+            done = flow.kind == "tcp" and state not in _RECEIVING and (loopback or flow.remote in self._new)
+            if not (done or state == _CONNECTING or (loopback and (flow.kind, flow.remote_port) in wild)):
+                yield flow
+
+    def refuse_lost(self, sockets: Sockets, ends: Sequence[Unheld]) -> list[str]:
+        """Judge the dumped trees, and the connection ends that their dumps have left out.
+
+        :returns: the connections to the outside, which the move would reset.
+        :raises ConnectionInTransitError: a connection within the job would be lost.
+        """
+        ours = {address for node in self._job.nodes for address in self._addresses[node]}
+        queued = [one for one in ends if one.queued and not one.empty]
+        in_transit.refuse(one for one in queued if one.within_node or one.remote in ours)
+        if ends:  # the trees that stay check for themselves
+            flows = (f for told in sockets.values() for f, state in _flows(told) if state in _RECEIVING)
+            in_transit.refuse(
+                in_transit.awaited(ends, {(flow.local_port, flow.remote_port) for flow in flows})
+            )
+        outside = (flow for flows in self._survey(sockets).outside.values() for flow in flows)
+        held = [f"{f.local}:{f.local_port} -> {f.remote}:{f.remote_port}" for f in outside]
+        return held + in_transit.described(queued)
+
+    def routes(self, tree: int, sockets: Sockets) -> dict[str, Any]:
+        """What :class:`cw_snapshot.snapshot.network.routes.Routes` needs for any tree of the job, as JSON."""
+        survey, moving = self._survey(sockets), self._job.nodes[tree] in self._moves
+        here = self._addresses[survey.after.nodes[tree]]
+        own = [flow for flow, _ in _flows(sockets.get(tree, ())) if flow.remote_port]
+        return {
+            "moves": self._new,
+            "here": here,
+            "connections": [] if moving else [list(f) for a in here for f in survey.peers.get(a, ())],
+            "own": [list(f._replace(local=self._now(f.local), remote=self._now(f.remote))) for f in own],
+            "outside": [[f.local_port, f.remote_port] for f in survey.outside.get(tree, ())],
+            "aliases": survey.after.aliases,
+            "redirects": survey.after.redirects,
+            "retired": [
+                a for a in self._retired if not moving and self._job.former_addresses[a] not in self._new
+            ],
+            "former": self._former if self._job.restored_from or self._job.former_addresses else None,
+        }
+
+    def job_after(self, sockets: Sockets) -> ClusterJob:
+        """The job's record once the move has happened."""
+        return self._survey(sockets).after
+
+    def _survey(self, sockets: Sockets) -> _Survey:
+        """Computed once, not for each tree: this is in the pause."""
+        if self._surveyed is None or self._surveyed.sockets != sockets:
+            peers: dict[str, list[Flow]] = {}
+            for f in (flow for told in sockets.values() for flow, _ in _flows(told)):
+                if f.kind == "tcp" and f.remote_port and f.local in self._new:
+                    mirrored = Flow(f.kind, f.remote, f.remote_port, f.local, f.local_port)
+                    peers.setdefault(f.remote, []).append(mirrored)
+            ports = list(self._ports(sockets))
+            after = replace(
+                self._job,
+                nodes=[self._moves.get(node, node) for node in self._job.nodes],
+                former_addresses=self._former,
+                redirects=_listed(self._redirects(ports)),
+                aliases=_listed(self._aliases(ports)),
+            )
+            outside = {t: [f for f in self._leading_outside(t, sockets) if f.kind == "tcp"] for t in sockets}
+            self._surveyed = _Survey(dict(sockets), after, peers, outside)
+        return self._surveyed
+
+    def _ports(self, sockets: Sockets) -> Iterator[_Port]:
+        """Where the moving trees can be reached before the move."""
+        for tree, told in sockets.items():
+            own = [address for address in self._own[self._job.nodes[tree]] if address in self._new]
+            for flow, state in _flows(told):
+                if flow.kind == "udp" or state == "listening":
+                    for address in own:
+                        if flow.local in (address, "::") or (flow.local == _ANY and ":" not in address):
+                            yield flow.kind, address, flow.local_port
+
+    def _redirects(self, ports: Sequence[_Port]) -> Iterator[Redirect]:
+        before = [Redirect(*each) for each in self._job.redirects]
+        # A UDP redirect leads to the port's alias, which never changes.
+        yield from (r for r in before if r.kind == "udp" or r.to not in self._new)
+        fresh = []
+        for kind, address, port in ports:
+            former = [a for a, to in self._job.former_addresses.items() if to == address]
+            if kind == "udp":
+                fresh += [Redirect(kind, a, port, address) for a in former]
+                continue
+            known = [r.address for r in before if (r.kind, r.to, r.port) == (kind, address, port)]
+            new = self._new[address]
+            if known[:1] != [new]:  # else it is back where the job has always known it
+                yield from (Redirect(kind, a, port, new) for a in known)
+                fresh += [Redirect(kind, a, port, new) for a in former if a in self._retired]
+                fresh.append(Redirect(kind, address, port, new))
+        yield from fresh
+
+    def _aliases(self, ports: Sequence[_Port]) -> Iterator[Redirect]:
+        before = [Redirect(*each) for each in self._job.aliases]
+        yield from (alias for alias in before if alias.to not in self._new)
+        homes = {(alias.to, alias.port): alias.address for alias in before}
+        for kind, address, port in ports:
+            if kind == "udp":
+                yield Redirect(kind, homes.get((address, port), address), port, self._new[address])
+
+
+def _listed(redirects: Iterator[Redirect]) -> list[list[Any]]:
+    """As JSON. Of two trees that had a port at one address, the first keeps it."""
+    found: dict[_Port, Redirect] = {}
+    for each in redirects:
+        found.setdefault(each[:3], each)
+    return [list(each) for each in found.values() if each.address != each.to]
+
+
+def _flows(sockets: Sequence[Mapping[str, Any]]) -> Iterator[tuple[Flow, str]]:
+    """The open TCP and UDP sockets that have a port, with their state."""
+    for told in sockets:
+        if (
+            told["kind"] in ("tcp", "udp")
+            and told["state"] != "closed"
+            and (flow := flow_of(told)).local_port
+        ):
+            yield flow, told["state"]
+
+
+def _outside(kind: str, evidence: str) -> Finding:
+    if kind == "udp":
+        what = "a UDP socket is connected to a process outside the job, which will see another sender"
+        return Finding("udp-outside", Severity.WARNING, what, evidence)
+    return Finding(
+        "tcp-outside",
+        Severity.REFUSAL,
+        "a connection to a process outside the job can't move: it would be reset",
+        evidence,
+        "close it first, or pass --force if the program reconnects",
+    )

@@ -1,0 +1,86 @@
+"""What confines an ordinary user who calls the agent. A job that the user starts or restores stays within."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from cw_snapshot.coordinator.caller_context import Surroundings
+from cw_snapshot.coordinator.node.local_socket import Peer
+from cw_snapshot.coordinator.slurm_allocation import step_daemon
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.tuning import inherited
+
+
+class CallerRefusedError(CwError):
+    """The agent does not do this for a caller that {why}.
+
+    Fix: {fix}
+    """
+
+    code = "caller-refused"
+    exit_code = ExitCode.NOT_PERMITTED
+
+    def __init__(
+        self, why: str, fix: str = "run the command on the node itself, as the job's owner."
+    ) -> None:
+        super().__init__(why=why, fix=fix)
+
+
+def _differs(peer: Peer, link: str) -> bool:
+    return not Path(f"/proc/{peer.pid}/{link}").samefile(f"/proc/self/{link}")
+
+
+def refuse_strangers(peer: Peer) -> None:
+    """A uid means a user of this machine only outside containers.
+
+    :raises CallerRefusedError: the caller is no such user.
+    """
+    from cw_snapshot.snapshot.runtimes.lookup import of_pid
+
+    if any(_differs(peer, link) for link in ("ns/user", "ns/pid", "root")) or of_pid(peer.pid):
+        raise CallerRefusedError(why="is inside a container or a job")
+    if peer.uid == 0 or set(procfs.status(peer.pid)["Uid"].split()) != {str(peer.uid)}:
+        raise CallerRefusedError(why="is root, or has several uids")
+    peer.confirm()
+
+
+def refuse_sandbox(peer: Peer) -> None:
+    """:raises CallerRefusedError: a job would not inherit something that restricts the caller."""
+    # Entering it is no way out: root would then find its files through mounts that a user may have chosen.
+    if _differs(peer, "ns/mnt") and step_daemon(peer.pid):
+        raise CallerRefusedError(
+            why="has a mount namespace of its own in a Slurm step, such as the private /tmp of "
+            "job_container/tmpfs, which the job would leave",
+            fix="start the job in a container behind cw-standby, or have the administrator turn off Slurm's "
+            "private /tmp on these nodes; see docs/guides/slurm.md.",
+        )
+    for kind, name in (("mnt", "mount"), ("net", "network")):
+        if _differs(peer, f"ns/{kind}"):
+            raise CallerRefusedError(why=f"has a {name} namespace of its own, which the job would leave")
+    theirs, ours = procfs.status(peer.pid), procfs.status(os.getpid())
+    for field in ("NoNewPrivs", "Seccomp", "Seccomp_filters"):
+        if int(theirs.get(field, 0)) > int(ours.get(field, 0)):
+            raise CallerRefusedError(why=f"is in a sandbox ({field}), which the job would leave")
+    peer.confirm()
+
+
+def join_cgroups(peer: Peer) -> None:
+    """Move this process into all of the caller's control groups, where `sudo` would have left it."""
+    theirs = Path(f"/proc/{peer.pid}/cgroup").read_text()
+    peer.confirm()
+    mounted, ours = cgroups.hierarchies(Path("/proc/self/mountinfo").read_text()), Path("/proc/self/cgroup")
+    for line in set(theirs.split("\n")) - set(ours.read_text().split("\n")):
+        for folder in cgroups.group_folders(line.split(":")[1].split(",")[0], mounted, line)[:1]:
+            (folder / "cgroup.procs").write_text("0")
+    if ours.read_text() != theirs:
+        raise CallerRefusedError(why="is in a control group that the agent can't enter")
+
+
+def surroundings_of(peer: Peer, folder: int, environment: Mapping[str, str]) -> Surroundings:
+    """What a job takes from this caller."""
+    found = inherited.of_process(peer.pid)
+    peer.confirm()
+    return Surroundings(peer.pid, folder, environment, found, peer.gid, peer.groups)

@@ -1,0 +1,83 @@
+"""The containers of this node, as what to take and where to restore."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.ids import fitted
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, tree_stores
+from cw_snapshot.coordinator.records.jobs.standbys import Target
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.network import netns
+from cw_snapshot.snapshot.runtimes import lookup
+from cw_snapshot.snapshot.runtimes.container import Container
+
+
+class NotInContainerError(CwError):
+    """Process {pid} is not in a container.
+
+    Fix: outside containers, use `cw-snapshot resume-or-run`, or `cw-snapshot restore` without --into.
+    """
+
+    code = "not-in-container"
+    exit_code = ExitCode.USAGE
+
+
+def container_of(pid: int) -> Container:
+    """:raises NotInContainerError: it is an ordinary process of this machine."""
+    if (container := lookup.of_pid(pid)) is None:
+        raise NotInContainerError(pid=pid)
+    return container
+
+
+def target_of(container: Container, placeholder: Placeholder) -> Target:
+    interfaces = None
+    if container.own_network:
+        with netns.network_of(placeholder.pid):
+            interfaces = netns.addresses()
+    pod = {"kubernetes.namespace": container.namespace, "kubernetes.pod": container.pod}
+    return Target(placeholder, container.owner, interfaces, pod if container.pod else {})
+
+
+def named_target(text: str) -> Target:
+    """The value of `restore --into`: a pid, NAMESPACE/POD, or a container's name, id or cgroup."""
+    if text.isascii() and text.isdigit() and len(text) <= len(str(procfs.pid_max())):
+        pid, container = int(text), container_of(int(text))
+    else:
+        container = (lookup.by_pod if text.find("/") > 0 else lookup.by_name)(text)
+        pid = container.init
+    return target_of(container, Placeholder(pid, procfs.read_stat(pid).starttime))
+
+
+def job_in(container: Container, name: str | None, state_dir: Path) -> tuple[str, int]:
+    """The job id and the root for a take of a container. The root is 0 for a job that has a record.
+
+    :param name: the id that the user gave.
+    :raises UsageError: the container holds a job of another id, or part of one that another node leads.
+    :raises NoJobInContainerError, ExecSessionsError: it is not clear which process is the job.
+    """
+    records = JobRecords(state_dir)
+    for store in (records, *tree_stores(state_dir).values()):
+        for view in store.all_running():
+            if view.state is JobState.RUNNING and _holds(container, view.record):
+                job = view.record.id
+                if name not in (None, job):
+                    raise UsageError(what=f"the container holds job {job}; take that by its name")
+                if store is not records and not records.on_nodes(job):
+                    raise UsageError(what=f"the container is part of job {job}; take that on rank 0's node")
+                return job, 0
+    usual = f"{container.namespace}.{container.pod}" if container.pod else container.name
+    root = lookup.job_root(container)
+    lookup.refuse_exec_sessions(container, root)
+    return name or fitted(usual), root
+
+
+def _holds(container: Container, record: JobRecord) -> bool:
+    try:
+        found = lookup.of_pid(record.root_pid)
+    except CwError:  # it has just ended
+        return False
+    return found is not None and found.init == container.init

@@ -1,0 +1,42 @@
+"""What this node has of a job."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.records.jobs.local import JobStore, JobView, tree_stores
+from cw_snapshot.coordinator.settings import Settings
+
+
+def trees(_node: str, settings: Settings, question: Facts) -> Facts:
+    """For `job`: its `trees` here, as `Sighting`s (coordinator/recovery/lost_trees.py), and whether this node
+    is `idle`.
+    """
+    job, stores = question["job"], tree_stores(settings.state_dir)
+    found = [_sighting(tree, store.find(job)) for tree, store in stores.items() if store.knows(job)]
+    return {"trees": found, "idle": not any(running_jobs(settings.state_dir))}
+
+
+def running_jobs(state_dir: Path) -> Iterator[str]:
+    """The job of every tree that runs here."""
+    for store in (JobStore(state_dir), *tree_stores(state_dir).values()):
+        yield from (view.record.id for view in store.all_running())
+
+
+def _sighting(tree: int, view: JobView) -> Facts:
+    record, quiet_for = view.record, None
+    with suppress(OSError):
+        quiet_for = time.time() - Path(record.log).stat().st_mtime
+    return {
+        "tree": tree,
+        "incarnation": record.incarnation,
+        "state": "running" if view.runs else view.state.value,
+        "exit_code": view.exit_code,
+        "started": record.started,
+        "restored_from": record.restored_from,
+        "quiet_for": quiet_for,
+    }

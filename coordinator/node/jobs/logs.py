@@ -1,0 +1,174 @@
+"""Read job output in blocks, locally or from another node."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import BinaryIO
+
+from cw_snapshot.coordinator.records.jobs.local import JobStore
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.output import truncation
+
+BLOCK = 1 << 20
+"""Maximum block size in bytes."""
+_STEP = 1 << 16
+_TRIES = 3
+"""To read a block while cw-init does not cut the log."""
+
+
+class LogGoneError(CwError):
+    """The log {path} of job {job} does not exist.
+
+    Fix: it was moved or deleted. While the job runs, /proc/PID/fd/1 of its cw-init is that file; a deleted
+    log begins anew with the job's next line.
+    """
+
+    code = "log-gone"
+    exit_code = ExitCode.NOT_FOUND
+
+
+@dataclass(frozen=True, slots=True)
+class LogBlock:
+    """A piece of a log."""
+
+    data: bytes
+    offset: int
+    """Offset of the next byte."""
+    ended: bool
+    """The job has ended, and this is the last of its output."""
+    path: str
+
+
+ReadLog = Callable[[int, int | None], LogBlock]
+"""Reads a block from an offset or, unless the count is None, from the last N lines."""
+
+
+def read_log(store: JobStore, job: str, offset: int, tail: int | None, reach: int = 0) -> LogBlock:
+    """Read a block of a local job's output.
+
+    :param reach: how many bytes to search for the last lines; 0 for all.
+    :raises JobNotFoundError: there is no such job.
+    :raises LogGoneError: its log is not there any more.
+    """
+    view = store.find(job)  # check before reading: an ended job's log is complete
+    path = Path(view.record.log)
+    try:
+        with path.open("rb") as file:
+            for _ in range(_TRIES):
+                cut, size = truncation.read(path), file.seek(0, os.SEEK_END)
+                begin = cut.position(offset, size) if tail is None else tail_offset(file, tail, reach)
+                data = os.pread(file.fileno(), BLOCK, begin)
+                if truncation.read(path) == cut:
+                    break
+    except FileNotFoundError as error:
+        raise LogGoneError(path=path, job=job) from error
+    ended = not view.runs and len(data) < BLOCK
+    return LogBlock(data, cut.offset(begin + len(data), size), ended, str(path))
+
+
+def tail_offset(file: BinaryIO, lines: int, reach: int = 0) -> int:
+    """The offset of the last N lines. An unterminated line counts."""
+    end = file.seek(0, os.SEEK_END)
+    if lines == 0:
+        return end
+    if end:
+        file.seek(end - 1)
+        lines += file.read(1) == b"\n"
+    least = max(0, end - reach) if reach else 0
+    while end > least:
+        begin = max(least, end - _STEP)
+        file.seek(begin)
+        block = file.read(end - begin)
+        found = block.count(b"\n")
+        if found >= lines:
+            at = len(block)
+            for _ in range(lines):
+                at = block.rindex(b"\n", 0, at)
+            return begin + at + 1
+        lines -= found
+        end = begin
+    return least
+
+
+@dataclass(slots=True)
+class _Source:
+    read: ReadLog
+    tail: int | None
+    offset: int = 0
+    ended: bool = False
+    silent: bool = False
+
+    def next(self) -> LogBlock:
+        block = self.read(self.offset, self.tail)
+        self.offset, self.tail, self.ended = block.offset, None, block.ended
+        return block
+
+
+def read_to_present_end(read: ReadLog, tail: int | None) -> Iterator[LogBlock]:
+    """Read to the current end of the log, at least one block."""
+    source = _Source(read, tail)
+    while True:
+        block = source.next()
+        yield block
+        if len(block.data) < BLOCK:
+            return
+
+
+def follow(
+    reads: Mapping[str, ReadLog], tail: int | None, poll: timedelta, tell: Callable[[str], None]
+) -> Iterator[tuple[str, bytes]]:
+    """Pieces of several logs as they come, until all their jobs have ended.
+
+    A node that does not answer is asked again.
+
+    :param tell: receives one notice for each unreachable node.
+    """
+    sources = {name: _Source(read, tail) for name, read in reads.items()}
+    while not all(source.ended for source in sources.values()):
+        idle = True
+        for name, source in sources.items():
+            if source.ended:
+                continue
+            try:
+                block = source.next()
+            except CwError as error:
+                if error.exit_code is ExitCode.NOT_FOUND:
+                    raise
+                if not source.silent:
+                    tell(f"{error.message}; asking again")
+                source.silent = True
+                continue
+            source.silent = False
+            if block.data:
+                idle = False
+                yield name, block.data
+        if idle:
+            time.sleep(poll.total_seconds())
+
+
+class Prefixer:
+    """Prefixes lines from several logs with their source. Emits only whole lines."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self._width = max(map(len, names), default=0)
+        self._rest: dict[str, bytes] = {}
+
+    def lines(self, name: str, data: bytes) -> bytes:
+        """The lines that `data` completes."""
+        *whole, rest = (self._rest.pop(name, b"") + data).split(b"\n")
+        if len(rest) > BLOCK:  # a job that prints no newline must not fill our memory
+            whole, rest = [*whole, rest], b""
+        self._rest[name] = rest
+        return b"".join(self._before(name) + line + b"\n" for line in whole)
+
+    def end(self) -> bytes:
+        """The remaining unterminated lines."""
+        return b"".join(self._before(name) + rest + b"\n" for name, rest in self._rest.items() if rest)
+
+    def _before(self, name: str) -> bytes:
+        return f"{name:<{self._width}} | ".encode()

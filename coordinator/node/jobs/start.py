@@ -1,0 +1,222 @@
+"""Starting a job: its environment and its tree."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.node.jobs import start_checks
+from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_keys
+from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, JobInput
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record
+from cw_snapshot.coordinator.records.jobs.start_findings import to_keep
+from cw_snapshot.coordinator.records.owners import of_uid
+from cw_snapshot.coordinator.resource_limits import callers_limits
+from cw_snapshot.coordinator.slurm_allocation import allocation_end, labels_here, step_daemon
+from cw_snapshot.coordinator.state import exclusive
+from cw_snapshot.errors import UsageError
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots, with_libraries
+from cw_snapshot.snapshot.kernel import rseq
+from cw_snapshot.snapshot.launch import User, end_tree, find_user, launch_job
+from cw_snapshot.snapshot.native import program
+from cw_snapshot.snapshot.tuning.inherited import Inherited
+
+_FIRST_PORT = 20000
+_PORTS = 10000
+"""Below the ephemeral range that begins at 32768 (net.ipv4.ip_local_port_range)."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartRequest:
+    """What `cw-snapshot run` was asked for."""
+
+    job: str
+    command: Sequence[str]
+    labels: Mapping[str, str]
+    nproc_per_node: int | None = None
+    user: str | None = None
+    allow_io_uring: bool = False
+    folder: Path = Path()
+    gpu: bool = False
+    """It uses GPUs: set what their snapshots need."""
+    stdin: JobInput = NO_INPUT
+    """The job's stdin; for local jobs only."""
+    pass_env: Sequence[str] = ()
+    """Names or patterns of variables that it inherits although they may open the store."""
+    lease: timedelta | None = None
+    """The term of its lease; for jobs on nodes of a cluster only."""
+    findings: Sequence[Finding] = ()
+    """What the command has found about the job as a whole. Its nodes add theirs."""
+    strict: bool = False
+    """The setting `strict_start`."""
+    inherited: Inherited | None = None
+    """What an agent gives the job in place of its own limits, priorities and the like."""
+
+
+def is_torchrun(command: Sequence[str]) -> bool:
+    """Whether a command starts workers by itself with torch's launcher."""
+    if Path(command[0]).name == "torchrun":
+        return True
+    return any(
+        first == "-m" and second in ("torch.distributed.run", "torch.distributed.launch")
+        for first, second in pairwise(command)
+    )
+
+
+def job_environment(
+    base: Mapping[str, str], *, nnodes: int, node_rank: int, address: str, port: int
+) -> dict[str, str]:
+    """The environment of a job on one node.
+
+    MASTER_ADDR and MASTER_PORT are kept when set. torchrun reads only its own PET_* variables
+    (torch/distributed/run.py).
+    """
+    environment = dict(base)
+    environment.setdefault("MASTER_ADDR", address)
+    environment.setdefault("MASTER_PORT", str(port))
+    environment |= {"NNODES": str(nnodes), "NODE_RANK": str(node_rank)}
+    return environment | {
+        "PET_NNODES": str(nnodes),
+        "PET_NODE_RANK": str(node_rank),
+        "PET_MASTER_ADDR": environment["MASTER_ADDR"],
+        "PET_MASTER_PORT": environment["MASTER_PORT"],
+    }
+
+
+def free_port(folder: Path) -> int:
+    """A rendezvous port for the job with this folder. A folder gets the same port as long as it is free.
+
+    Jobs take seconds to start listening. Two that start together get different ports, even with the same name
+    in different state directories.
+    """
+    first = int.from_bytes(hashlib.sha256(os.fsencode(folder)).digest()[:4], "big") % _PORTS
+    for offset in range(_PORTS):
+        port = _FIRST_PORT + (first + offset) % _PORTS
+        with socket.socket() as probe:
+            try:
+                probe.bind(("", port))
+            except OSError:
+                continue
+            return port
+    raise UsageError(what="no port is free for the job's rendezvous; set MASTER_PORT")
+
+
+def _user_environment(base: Mapping[str, str], user: User | None) -> dict[str, str]:
+    if user is None:
+        return dict(base)
+    return {**base, "HOME": user.home, "USER": user.name, "LOGNAME": user.name, "SHELL": user.shell}
+
+
+def start_job(store: JobStore, request: StartRequest, environment: Mapping[str, str]) -> JobRecord:
+    """Start a job on this node alone.
+
+    :param environment: the caller's; the job inherits it, except the keys of the store.
+    :raises JobRunsError: a job of that id runs.
+    :raises StartRefusedError: there are findings, and the request is strict.
+    """
+    environment = without_store_keys(environment, request.pass_env)
+    job = job_environment(
+        environment, nnodes=1, node_rank=0, address="127.0.0.1", port=free_port(store.folder(request.job))
+    )
+    if request.gpu:
+        job |= for_snapshots(request.job, 0, job)
+    found = [*request.findings, *start_checks.on_node(job, gpu=request.gpu)]
+    return start_tree(store, request, job, Place(), to_keep(request.job, found, strict=request.strict))
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """Which part of a job a tree is."""
+
+    node_rank: int = 0
+    nnodes: int = 1
+    incarnation: int = 0
+    """The minimum; the same on all nodes."""
+
+
+def start_tree(
+    store: JobStore,
+    request: StartRequest,
+    environment: Mapping[str, str],
+    place: Place,
+    findings: Sequence[dict[str, Any]] = (),
+) -> JobRecord:
+    """Start a job's tree on this node.
+
+    :param environment: of the job, complete but for its user's.
+    :param findings: for its record. Those of a job on several nodes are in the job's.
+    :raises JobRunsError: a job of that id runs here.
+    """
+    command = list(request.command)
+    if request.nproc_per_node is not None:
+        if is_torchrun(command):
+            raise UsageError(
+                what="--nproc-per-node starts the ranks by itself; give it to torchrun instead "
+                "(`-- torchrun --nproc-per-node ...`)"
+            )
+        ranks = [str(request.nproc_per_node), str(place.node_rank), str(place.nnodes)]
+        command = [program("cw-ranks"), *ranks, "--", *command]
+    if request.gpu or WANTS_LIBRARIES in environment:
+        environment = with_libraries(environment)
+    user = None if request.user is None else find_user(request.user)
+    around = caller_context.surroundings
+    if around and user:
+        user = replace(user, gid=around.gid, groups=around.groups)
+    # By descriptor: root must not walk a path for a user who can change where it leads.
+    folder = Path(f"/proc/self/fd/{around.folder}") if around else request.folder.absolute()
+    with exclusive(store.lock_path(request.job), request.job):
+        incarnation, own = store.next_incarnation(request.job, place.incarnation)
+        log, status = own / "output.log", own / "status.json"
+        with callers_limits():
+            launched = launch_job(
+                command,
+                environment=_user_environment(environment, user) | rseq.job_variables(environment),
+                folder=folder,
+                log=log,
+                status=status,
+                stdin=request.stdin.file,
+                user=user,
+                allow_io_uring=request.allow_io_uring,
+                until=step_daemon(),
+                inherited=around.inherited if around else request.inherited,
+                untrusted=around is not None,
+            )
+        try:
+            record = new_record(
+                request.job,
+                incarnation,
+                launched,
+                root=launched.command,
+                command=list(request.command),
+                folder=request.folder.absolute(),
+                log=log,
+                status=status,
+                user=user.name if user else "",
+                owner=of_uid(user.uid) if user else "",
+                labels=labels_here(request.labels, environment),
+                ends=allocation_end(environment),
+                start_findings=findings,
+            )
+            store.save(record)
+        except BaseException:
+            end_tree(launched)  # it would be untracked
+            raise
+    return record
+
+
+def caller_environment() -> dict[str, str]:
+    """The caller's environment without what belongs to cw-snapshot."""
+    given = caller_context.surroundings.environment if caller_context.surroundings else os.environ
+    kept = {k: v for k, v in given.items() if not k.startswith("CW_SNAPSHOT_")}
+    if "CW_SNAPSHOT_OWN_OPENBLAS" in given:
+        kept.pop("OPENBLAS_NUM_THREADS", None)
+    return kept

@@ -1,0 +1,124 @@
+"""Giving a tree on this node the guard of its lease."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from pathlib import Path
+
+from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.records.jobs.decision_log import PROMISE
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, tree_store
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import BusyError, exclusive, read_json, write_json
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access import trusted_paths
+from cw_snapshot.snapshot.network.translation import old_addresses
+
+PATIENCE = timedelta(seconds=8)
+"""How long a new guard waits for its first majority."""
+_GUARD = ("-I", "-m", "cw_snapshot.coordinator.node.lease_guard")
+_FILE = "lease.json"
+
+
+class NotGuardedError(CwError):
+    """Tree {tree} of job {job} could not get its lease: {why}.
+
+    Fix: a majority of the witnesses must run, and every node must reach their agents' port by UDP too.
+    """
+
+    code = "not-guarded"
+    exit_code = ExitCode.REFUSED
+
+
+class ContainerLeaseError(CwError):
+    """Job {job} runs in containers, which can't have a lease.
+
+    Fix: do without one; the containers' orchestrator decides when they are dead.
+    """
+
+    code = "container-lease"
+    exit_code = ExitCode.REFUSED
+
+
+class Guarding:
+    """Starts a guard. The tree comes to no harm if that fails.
+
+    :param told: `lease`, and the name of this `node`.
+    :param init: the pid of the tree's cw-init.
+    """
+
+    def __init__(self, told: Facts, store: JobStore, tree: int, init: int, log: Path) -> None:
+        self._job, self._tree = told["lease"]["job"], tree
+        order = {"lease": told["lease"], "node": told["node"], "tree": tree, "init": init}
+        # Not in the job's record: snapshots and `ps` would show the key.
+        kept = {"lease": told["lease"], "init": [init, procfs.read_stat(init).starttime]}
+        write_json(store.folder(self._job) / _FILE, kept, durable=False)
+        with ExitStack() as stack, os.fdopen(os.memfd_create("lease"), "w+") as given:
+            fds = {"pidfd": os.pidfd_open(init), "log": _open_log(log)}
+            for fd in fds.values():
+                stack.callback(os.close, fd)
+            json.dump(
+                order | fds | {"patience": PATIENCE.total_seconds(), "mark": old_addresses.EXEMPT}, given
+            )
+            given.seek(0)
+            self._process = subprocess.Popen(
+                [sys.executable, *_GUARD],
+                stdin=given,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                pass_fds=list(fds.values()),
+                cwd="/",
+                start_new_session=True,
+            )
+
+    def confirm(self) -> None:
+        """Wait until the tree can't outlive its lease.
+
+        :raises NotGuardedError: it has no guard.
+        """
+        said = self._process.communicate()[0].decode(errors="replace").splitlines() or ["its guard died"]
+        if said[-1] != "ready":
+            raise NotGuardedError(tree=self._tree, job=self._job, why=said[-1])
+
+
+def _open_log(log: Path) -> int:
+    with suppress(OSError, CwError), trusted_paths.hold(log) as held:
+        return os.open(held.path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
+    return os.open(os.devnull, os.O_WRONLY)
+
+
+def lease_of(store: JobStore, record: JobRecord) -> Facts | None:
+    """The lease under which a running tree is guarded."""
+    if procfs.status(record.init)["TracerPid"] == "0":
+        return None
+    kept = read_json(store.folder(record.id) / _FILE)
+    return kept["lease"] if kept and kept["init"] == [record.init, record.init_starttime] else None
+
+
+def guard(node: str, settings: Settings, question: Facts) -> Facts:
+    """Guard the running `tree` under `lease`, unless that is done. One that is `new` may have ended."""
+    lease, tree = question["lease"], question["tree"]
+    job, store = lease["job"], tree_store(settings.state_dir, tree)
+    with exclusive(store.lock_path(job), job):  # a move under way would leave the guard behind
+        try:
+            record = store.running(job)
+            if record.standby:
+                raise ContainerLeaseError(job=job)
+            if (store.folder(job) / PROMISE).exists():
+                raise BusyError(job=job, evidence=["its tree here waits for the verdict of a move"])
+            if (held := lease_of(store, record)) is None:
+                for port in {int(at.rpartition(":")[2]) for at in lease["witnesses"].values()}:
+                    old_addresses.spare(port, "udp")  # tables of older versions don't know the guard's mark
+                Guarding({"lease": lease, "node": node}, store, tree, record.init, Path(record.log)).confirm()
+            elif held["serial"] != lease["serial"]:
+                raise NotGuardedError(tree=tree, job=job, why="it has another")
+        except (CwError, ProcessLookupError):
+            if not (question["new"] and store.find(job).state is JobState.ENDED):
+                raise
+    return {}

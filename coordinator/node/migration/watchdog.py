@@ -1,0 +1,158 @@
+"""An agent's duties in moves: answering for verdicts, and keeping the promises of workers that have died."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.coordinator.protocol import deadlines, lease_renewals, migration_outcome
+from cw_snapshot.coordinator.protocol.migration_outcome import Verdict
+from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT, PROMISE, Ledger
+from cw_snapshot.coordinator.records.jobs.local import tree_stores
+from cw_snapshot.coordinator.records.liveness import lives
+from cw_snapshot.coordinator.state import BusyError, exclusive, read_json, read_record
+from cw_snapshot.snapshot.kernel.procfs import boot_id
+from cw_snapshot.snapshot.network import routes
+
+_ROUND_SECONDS = 2.0
+_log = logging.getLogger(__name__)
+
+
+class MoveWatch:
+    """Two threads that last as long as the agent.
+
+    :param renew: answers the guards of leases, which use the same UDP port.
+    """
+
+    def __init__(self, state_dir: Path, renew: Callable[[bytes], bytes | None] = lambda _: None) -> None:
+        self._renew = renew
+        self._state_dir = state_dir
+        self._ledger = Ledger(state_dir)
+        self._wake = threading.Event()
+        self._said: set[str] = set()
+
+    def start(self, address: str) -> None:
+        """:param address: HOST:PORT of the agent."""
+        threading.Thread(target=self._watch, name="promises", daemon=True).start()
+        try:
+            link, resolved = migration_outcome.datagram_socket(address)
+            link.bind(resolved)
+        except OSError as error:
+            self._say(
+                f"warning: can't answer for the verdicts of moves, or for leases, on UDP {address}: {error}"
+            )
+        else:
+            threading.Thread(target=self._answer, args=(link,), name="verdicts", daemon=True).start()
+
+    def wake(self) -> None:
+        """A worker has exited."""
+        self._wake.set()
+
+    def settle(self, operation: str, proposed: Verdict | None) -> Verdict | None:
+        """Write a verdict unless there is one. Returns the one that stands."""
+        if proposed is None:
+            return self._ledger.verdict(operation)
+        verdict = self._ledger.write(operation, proposed)
+        self.wake()
+        return verdict
+
+    def parked(self, operation: str) -> bool:
+        """Whether a promise of that move has not been kept yet."""
+        return any((read_json(path) or {}).get("operation") == operation for path in self._files(PROMISE))
+
+    def _files(self, *names: str) -> list[Path]:
+        """A job stays in the index while it has a promise or a footprint."""
+        stores = tree_stores(self._state_dir).values()
+        folders = [store.folder(job) for store in stores for job in store.index.jobs()]
+        return [path for name in names for folder in folders if (path := folder / name).exists()]
+
+    def _answer(self, link: socket.socket) -> None:
+        ledger = self._ledger
+        while True:
+            try:
+                question, asker = link.recvfrom(lease_renewals.MOST_BYTES)
+                if question.startswith(lease_renewals.ASK):
+                    reply = self._renew(question)
+                else:
+                    question = question[: migration_outcome.MOST_BYTES]
+                    reply = migration_outcome.answer(
+                        question, ledger.key, lambda op: ledger.write(op, Verdict.ENDED)
+                    )
+                if reply:
+                    link.sendto(reply, asker)
+            except Exception as error:
+                self._say(f"warning: a question for a verdict or a lease went unanswered: {error}")
+
+    def _watch(self) -> None:
+        while True:
+            self._wake.clear()
+            try:
+                found = self._files(PROMISE, FOOTPRINT)
+            except Exception as error:
+                found = []
+                self._say(f"warning: the jobs of this node can't be listed: {error}")
+            for path in found:
+                try:
+                    (self._tend if path.name == PROMISE else _clear_away)(path)
+                except Exception as error:
+                    self._say(f"warning: {path} can't be carried out yet: {error}")
+            try:
+                routes.tend()
+            except Exception as error:
+                self._say(f"warning: the routes of moved jobs can't be checked: {error}")
+            self._wake.wait(deadlines.VERDICT_TRY.total_seconds() if found else _ROUND_SECONDS)
+
+    def _tend(self, path: Path) -> None:
+        try:
+            document = json.loads(path.read_text())
+        except FileNotFoundError:
+            return
+        except ValueError:  # only a crash of the node leaves it half written
+            document = None
+        if document is None or document["worker"]["boot"] != boot_id():
+            path.unlink()
+            return
+        if lives(**document["worker"]):
+            busy = self._ledger.verdict(document["operation"]) and document["role"] == "source"
+            patience = deadlines.DISCARD if busy else deadlines.NETWORK
+            if time.monotonic() > document["due"] + patience.total_seconds():
+                os.kill(document["worker"]["pid"], signal.SIGKILL)  # it may hang; we can do the rest
+            return
+        from cw_snapshot.coordinator.node.migration.commit import Promise, Terms  # most agents never need it
+
+        with suppress(BusyError), exclusive(path.with_name("lock"), document["job"]):
+            if (terms := read_record(path, Terms)) and not Promise(terms, self._state_dir).try_to_keep():
+                node = terms.decider["node"]
+                self._say(
+                    f"job {terms.job} stays paused here until {node} gives the verdict of {terms.operation}. "
+                    f"If that node is dead: cw-snapshot migrate {terms.job} --settle --assume-dead {node}"
+                )
+
+    def _say(self, text: str) -> None:
+        """Log it once."""
+        if text not in self._said:
+            self._said.add(text)
+            _log.warning("%s", text)
+
+
+def _clear_away(footprint: Path) -> None:
+    """Remove the files that a destination's worker made, if it has died."""
+    job = footprint.parent.name
+    with suppress(BusyError, FileNotFoundError), exclusive(footprint.with_name("lock"), job):
+        from cw_snapshot.snapshot.migration.paused_tree import Parked  # most agents never need it
+
+        with suppress(ValueError):  # half written when the node crashed
+            left = Parked.from_json(json.loads(footprint.read_text()))
+            record = read_json(footprint.with_name("job.json"))
+            superseded = record and record["init"] != left.init  # a later tree may use these files
+            if not superseded and not left.clear_away():
+                return
+        footprint.unlink()

@@ -1,0 +1,56 @@
+"""The ends of a TCP connection that begins without a SYN, as every restored one does."""
+
+from __future__ import annotations
+
+import socket
+import struct
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.settings import Settings
+
+_REPAIR, _REPAIR_QUEUE, _QUEUE_SEQ = 19, 20, 21
+_ON, _OFF_IN_SILENCE = 1, -1
+_QUEUES = (1, 2)
+"""linux/tcp.h: options, values of TCP_REPAIR, and the receive and send queue."""
+_FIRST_SEQUENCE = 1000
+
+
+def establish(end: socket.socket, own: Sequence[Any], peer: Sequence[Any]) -> None:
+    """Connect a new socket without sending a packet. Closing it resets the peer.
+
+    :param own: our address; its port may have a listener. Empty if `end` is bound.
+    :raises OSError: we lack CAP_NET_ADMIN, or that address.
+    """
+    end.setsockopt(socket.IPPROTO_TCP, _REPAIR, _ON)
+    for queue in _QUEUES:
+        end.setsockopt(socket.IPPROTO_TCP, _REPAIR_QUEUE, queue)
+        end.setsockopt(socket.IPPROTO_TCP, _QUEUE_SEQ, _FIRST_SEQUENCE)
+    if own:
+        end.bind(tuple(own))
+    end.connect(tuple(peer))
+    end.setsockopt(socket.IPPROTO_TCP, _REPAIR, _OFF_IN_SILENCE)
+    end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
+def echo(_node: str, _settings: Settings, question: Facts) -> Facts:
+    """Hold the end at `own` of a connection to `peer`, both [IP, port], and echo what comes, until it is
+    silent for `seconds`. The answer's `problem` says why that can't be done."""
+    end = socket.socket(socket.AF_INET6 if ":" in question["own"][0] else socket.AF_INET)
+    try:
+        establish(end, question["own"], question["peer"])
+    except OSError as error:
+        end.close()
+        return {"problem": str(error)}
+    end.settimeout(float(question["seconds"]))
+    threading.Thread(target=_serve, args=(end,), daemon=True).start()
+    return {"problem": ""}
+
+
+def _serve(end: socket.socket) -> None:
+    with end, suppress(OSError):
+        while byte := end.recv(1):
+            end.sendall(byte)

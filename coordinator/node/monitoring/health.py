@@ -1,0 +1,176 @@
+"""What this node's sensors have shown lately. Policies judge it
+(coordinator/policy/healing/health_issues.py).
+
+Sensors are read only when somebody asks. The history is kept here, so that it outlives a policy runner.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from datetime import timedelta
+from typing import Any
+
+from cw_snapshot.coordinator.node import health_nvml
+from cw_snapshot.coordinator.node.monitoring import nic_counters
+from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.settings import Settings
+
+_KEPT = 3600.0
+"""Seconds of history."""
+_READ = timedelta(seconds=3)
+"""How long a question waits for one kind of sensor."""
+_HEAT_READINGS = 3
+
+
+class Counter:
+    """How much a counter has grown. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._last: tuple[float, int] | None = None
+        self._steps: deque[tuple[float, int]] = deque()
+
+    def growth(self, value: int, now: float, window: float) -> int:
+        """Add a reading. Counts only growth that certainly lies in the window; a reset is none."""
+        if self._last is not None and value > self._last[1]:
+            self._steps.append((self._last[0], value - self._last[1]))
+        self._last = now, value
+        while self._steps and self._steps[0][0] < now - _KEPT:
+            self._steps.popleft()
+        return sum(step for after, step in self._steps if after >= now - window)
+
+
+class Driver:
+    """The process that calls NVML. One that hangs is not replaced: the next would hang beside it."""
+
+    def __init__(self) -> None:
+        self._reader: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+        self._heard = b""
+        self.asked: float | None = None
+        """When the unanswered request was sent."""
+
+    def read(self, stay: float, limit: timedelta) -> dict[str, Any] | None:
+        """Its answer, or None if that has not come yet."""
+        for _ in range(2):  # it may have left since the last request
+            try:
+                return self._exchange(stay, limit)
+            except TimeoutError:
+                return None
+            except (OSError, ValueError):
+                self.close()
+        return {"gpus": [], "problem": "NVML crashes its caller"}
+
+    def _exchange(self, stay: float, limit: timedelta) -> dict[str, Any]:
+        if self._reader is None:
+            ours, theirs = socket.socketpair()
+            with theirs:
+                words = [sys.executable, "-I", "-S", health_nvml.__file__]
+                self._reader = subprocess.Popen(words, stdin=theirs.fileno(), stdout=theirs.fileno()), ours
+        line = self._reader[1]
+        line.settimeout(limit.total_seconds())
+        if self.asked is None:
+            line.sendall(f"{stay}\n".encode())
+            self.asked = time.monotonic()
+        while not self._heard.endswith(b"\n") and (more := line.recv(1 << 16)):
+            self._heard += more
+        heard, self._heard, self.asked = self._heard, b"", None
+        return dict(json.loads(heard))
+
+    def close(self) -> None:
+        if self._reader is not None:
+            process, line = self._reader
+            line.close()
+            process.kill()
+            threading.Thread(target=process.wait, daemon=True).start()  # even its exit can hang
+        self._reader, self._heard, self.asked = None, b"", None
+
+
+class History:
+    """Turns readings into the fields of `Nic` and `Gpu` in coordinator/policy/healing/health_issues.py."""
+
+    def __init__(self) -> None:
+        self._counters: dict[tuple[str | int, str], Counter] = defaultdict(Counter)
+        self._down_since: dict[str, float | None] = {}
+        """Only of NICs that were once up: unused ports are down all the time."""
+        self._heat: dict[int, deque[int]] = defaultdict(lambda: deque([0], _HEAT_READINGS))
+        self._xids: dict[int, dict[int, float]] = defaultdict(dict)
+
+    def nic(self, read: nic_counters.Counters, now: float, window: float) -> Facts:
+        if read.up:
+            self._down_since[read.name] = None
+        elif self._down_since.get(read.name, now) is None:
+            self._down_since[read.name] = now
+        since = self._down_since.get(read.name)
+        return {
+            "name": read.name,
+            "flaps": self._counters[read.name, "losses"].growth(read.losses, now, window),
+            "errors": self._counters[read.name, "errors"].growth(read.errors, now, window),
+            "down_for": None if since is None else now - since,
+        }
+
+    def gpu(self, read: Facts, now: float, window: float) -> Facts:
+        index, found = read["index"], dict(read)
+        if "ecc_errors" in read:
+            found["ecc_errors"] = self._counters[index, "ecc"].growth(read["ecc_errors"], now, window)
+        self._heat[index].append(read.get("temperature", 0))
+        self._xids[index] |= dict.fromkeys(read["xids"], now)
+        xids = sorted(xid for xid, at in self._xids[index].items() if at >= now - _KEPT)
+        return {**found, "temperature": min(self._heat[index]), "xids": xids}
+
+
+class Sensors:
+    """All of a node. Whatever hangs, it holds at most one of the agent's threads."""
+
+    def __init__(self, limit: timedelta = _READ) -> None:
+        self.driver = Driver()
+        self.limit = limit
+        self._history = History()
+        self._nic_names: set[str] = set()
+        self._lock = threading.Lock()
+
+    def read(self, kinds: Iterable[str], window: float, stay: float) -> Facts:
+        found: dict[str, Any] = {"problems": []}
+        if not self._lock.acquire(timeout=self.limit.total_seconds()):
+            return {"problems": ["its sensors are busy"], "complete": False}
+        try:
+            if "nic" in kinds:
+                self._nics(found, window)
+            if "gpu" in kinds:
+                self._gpus(found, window, stay)
+        finally:
+            self._lock.release()
+        return found
+
+    def _nics(self, found: dict[str, Any], window: float) -> None:
+        try:
+            nics = [*nic_counters.interfaces(self.limit, self._nic_names), *nic_counters.rdma_ports()]
+        except (OSError, ValueError, subprocess.SubprocessError) as error:
+            found["problems"].append(f"its NICs can't be read: {error}")
+            found["complete"] = False
+        else:
+            self._nic_names = {nic.name for nic in nics}
+            found["nics"] = [self._history.nic(nic, time.monotonic(), window) for nic in nics]
+
+    def _gpus(self, found: dict[str, Any], window: float, stay: float) -> None:
+        answer, now = self.driver.read(stay, self.limit), time.monotonic()
+        if answer is None:
+            found |= {"driver_silent_for": now - (self.driver.asked or now), "complete": False}
+        elif answer["problem"]:
+            found["problems"].append(answer["problem"])
+        else:
+            found["gpus"] = [self._history.gpu(gpu, now, window) for gpu in answer["gpus"]]
+
+
+_SENSORS = Sensors()
+
+
+def readings(_node: str, _settings: Settings, question: Facts) -> Facts:
+    """The fields of `Readings` for `sensors` (nic, gpu) over the last `window` seconds. Listens for Xids
+    during the next `stay` seconds."""
+    return _SENSORS.read(question["sensors"], float(question["window"]), float(question["stay"]))

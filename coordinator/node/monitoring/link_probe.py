@@ -1,0 +1,166 @@
+"""A node's part of `links --test` (docs/internals/stragglers.md).
+
+The receiver connects, proves the test's key, and counts what arrives by its own clock.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import hmac
+import json
+import os
+import socket
+import struct
+import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+
+from cw_snapshot.coordinator.protocol.acceptor import Acceptor
+from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.snapshot.native import tool
+
+_NONCE_BYTES, _PROOF_BYTES, _BLOCK_BYTES = 16, 32, 1 << 20
+_SIOCETHTOOL, _ETHTOOL_GSET = 0x8946, 1
+_SPEED = struct.Struct("12xH14xH14x")
+"""The low and high half of the speed in struct ethtool_cmd (linux/ethtool.h)."""
+_tests: dict[str, tuple[threading.Timer, list[socket.socket]]] = {}
+
+
+def nics(_node: str, _settings: Settings, _question: Facts) -> Facts:
+    """`nics`: `name`, `address` with its prefix length (IPv4 if it has one), `carrier`, `speed`."""
+    shown = subprocess.run([tool("ip"), "-json", "address"], capture_output=True, check=True, timeout=10)
+    found = []
+    for link in json.loads(shown.stdout.decode(errors="replace")):
+        usable = [one for one in link.get("addr_info", []) if one.get("scope") == "global"]
+        if usable and "LOOPBACK" not in link["flags"]:
+            best = min(usable, key=lambda one: (one["family"] != "inet", one["prefixlen"]))
+            name, address = link["ifname"], f"{best['local']}/{best['prefixlen']}"
+            carrier = "LOWER_UP" in link["flags"]
+            found.append({"name": name, "address": address, "carrier": carrier, "speed": _speed(name)})
+    return {"nics": found}
+
+
+def _speed(nic: str) -> int:
+    """Mbit/s; 0 if the driver does not tell. Not from /sys, which may show another network namespace."""
+    command = ctypes.create_string_buffer(struct.pack("I", _ETHTOOL_GSET), _SPEED.size)
+    with suppress(OSError), socket.socket() as handle:
+        fcntl.ioctl(handle, _SIOCETHTOOL, struct.pack("16sP16x", nic.encode(), ctypes.addressof(command)))
+    low, high = _SPEED.unpack(command.raw)
+    return 0 if high == 0xFFFF else int(high << 16 | low)
+
+
+def listen(_node: str, _settings: Settings, question: Facts) -> Facts:
+    """Serve peers that know `key` on `nics` (name: address), each for `patience` seconds, until :func:`close`
+    or for `seconds`. Returns `ports` by NIC, and `errors` for the others."""
+    key, ports, errors, listeners = question["key"], {}, {}, []
+    for nic, address in question["nics"].items():
+        try:
+            listener = _bound(nic, address)
+        except OSError as error:
+            errors[nic] = error.strerror
+            continue
+        listener.listen(socket.SOMAXCONN)
+        listeners.append(listener)
+        ports[nic] = listener.getsockname()[1]
+        _serve(listener, key, question["patience"])
+    timer = threading.Timer(question["seconds"], _close, [key])  # the command may die
+    timer.daemon = True
+    _tests[key] = timer, listeners
+    timer.start()
+    return {"ports": ports, "errors": errors}
+
+
+def close(_node: str, _settings: Settings, question: Facts) -> Facts:
+    """Stop listening for the test with this `key`."""
+    _close(question["key"])
+    return {}
+
+
+def _close(key: str) -> None:
+    if test := _tests.pop(key, None):
+        timer, listeners = test
+        timer.cancel()
+        for listener in listeners:
+            with suppress(OSError):
+                listener.shutdown(socket.SHUT_RDWR)  # wakes its thread, which closes it
+
+
+def _bound(nic: str, address: str) -> socket.socket:
+    made = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+    try:
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, nic.encode())
+        # Closing discards what is unsent, which would disturb the next round.
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        with suppress(OSError):  # BBR would hide lost packets
+            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
+        made.bind((address, 0))
+    except OSError:
+        made.close()
+        raise
+    return made
+
+
+def _serve(listener: socket.socket, key: str, patience: float) -> None:
+    def send(peer: socket.socket) -> None:
+        deadline, nonce = time.monotonic() + patience, os.urandom(_NONCE_BYTES)
+        peer.sendall(nonce)
+        if hmac.compare_digest(_read(peer, _PROOF_BYTES, deadline), _proof(key, nonce)):
+            acceptor.trust(peer)
+            with peer:
+                block = bytes(_BLOCK_BYTES)
+                while True:
+                    _until(peer, deadline).send(block)
+
+    acceptor = Acceptor(listener, send, timedelta(seconds=patience))
+    acceptor.start()
+
+
+def _proof(key: str, nonce: bytes) -> bytes:
+    return hmac.digest(key.encode(), b"cwsnap link test\0" + nonce, "sha256")
+
+
+def _until(peer: socket.socket, deadline: float) -> socket.socket:
+    if (left := deadline - time.monotonic()) <= 0:
+        raise TimeoutError
+    peer.settimeout(left)
+    return peer
+
+
+def _read(peer: socket.socket, count: int, deadline: float) -> bytes:
+    data = b""
+    while len(data) < count:
+        if not (more := _until(peer, deadline).recv(count - len(data))):
+            raise ConnectionResetError(0, "closed by the peer")
+        data += more
+    return data
+
+
+def measure(_node: str, _settings: Settings, question: Facts) -> Facts:
+    """Receive on all `paths` (`nic`, `address`, `peer`, `port`) at once, for `seconds`; give up after
+    `patience` seconds. Returns `results` in their order: `rate` in bytes per second, or 0 and an `error`."""
+    with ThreadPoolExecutor(len(question["paths"])) as pool:
+        return {"results": list(pool.map(lambda path: _receive(path, question), question["paths"]))}
+
+
+def _receive(path: Facts, question: Facts) -> Facts:
+    deadline = time.monotonic() + question["patience"] - question["seconds"]
+    silence = "no answer"
+    try:
+        with _bound(path["nic"], path["address"]) as peer:
+            _until(peer, deadline).connect((path["peer"], path["port"]))
+            peer.sendall(_proof(question["key"], _read(peer, _NONCE_BYTES, deadline)))
+            silence = "only small packets arrive; compare the MTUs"
+            count = len(_read(peer, 1, deadline))
+            buffer, end = bytearray(_BLOCK_BYTES), time.monotonic() + question["seconds"]
+            with suppress(TimeoutError):
+                # MSG_TRUNC discards without copying (tcp(7)).
+                while more := _until(peer, end).recv_into(buffer, 0, socket.MSG_TRUNC):
+                    count += more
+    except OSError as error:
+        return {"rate": 0, "error": error.strerror or silence}
+    return {"rate": count / question["seconds"], "error": ""}

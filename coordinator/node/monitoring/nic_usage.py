@@ -1,0 +1,154 @@
+"""The links that a job's ranks use, as their net plugins report them (docs/guides/network.md)."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.kernel import tree
+from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
+
+_LANE = {"nic": str, "state": str, "last_event": str} | dict.fromkeys(
+    ("bytes", "rtt_us", "failures", "last_event_s"), int
+)
+_STATS = {"nics": [{"nic": str}], "communicators": [{"role": str, "lanes": [_LANE]}]}
+"""The fields we use from a `stats` reply."""
+_LONGEST_TEXT = 256
+_TREE_SECONDS = 60
+_TREE_BYTES = 64 << 20
+"""The limit for all answers together: a job can have any number of processes."""
+
+
+def of_processes(root: int) -> list[dict[str, Any]]:
+    """Query each process below a root that uses the plugin. Returns its pid, its rank (or None), and either
+    its control socket's `stats` reply or `silent`, the reason for no reply."""
+    found = []
+    deadline, room = time.monotonic() + _TREE_SECONDS, _TREE_BYTES
+    for member in tree.find(root).members:
+        about: dict[str, Any] = {"pid": member.pid, "rank": rank_of(member.pid)}
+        if room < 0 or time.monotonic() > deadline:
+            why = f"Processes from {member.pid} on were not asked: the others took too long or sent too much"
+            found.append(about | _silent(why))
+            break
+        if (answer := _stats(member.pid)) is not None:
+            room -= len(json.dumps(answer))
+            found.append(about | answer)
+    return found
+
+
+def _stats(pid: int) -> dict[str, Any] | None:
+    try:
+        answer = net_control.ask(pid, "stats")
+        return None if answer is None else dict(shaped(answer, _STATS))
+    except (net_control.PluginSilentError, net_control.PluginRefusedError) as error:
+        return _silent(error.message)
+    except ValueError:
+        return _silent(f"What process {pid} sent is not the net plugin's statistics")
+
+
+def _silent(why: str) -> dict[str, Any]:
+    return {"silent": why, "nics": [], "communicators": []}
+
+
+def shaped(value: Any, shape: Any) -> Any:
+    """The parts of a value that a shape names.
+
+    :raises ValueError: one is missing or of another type. A missing flag is false: older plugins lack some.
+    """
+    if isinstance(shape, dict) and isinstance(value, dict):
+        return {key: shaped(value.get(key), inner) for key, inner in shape.items()}
+    if isinstance(shape, list) and isinstance(value, list):
+        return [shaped(item, shape[0]) for item in value]
+    if shape is bool:
+        return value is True
+    if shape is str and isinstance(value, str):
+        return value[:_LONGEST_TEXT]
+    if shape is int and isinstance(value, int) and -1 <= value < 1 << 64:
+        return value
+    raise ValueError(shape)
+
+
+def rank_of(pid: int) -> int | None:
+    """The variable RANK that a process started with."""
+    with suppress(OSError, ValueError):
+        words = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+        return next((int(word[5:]) for word in words if word.startswith(b"RANK=")), None)
+    return None
+
+
+@dataclass(frozen=True, slots=True)
+class NicUse:
+    """A process's traffic on one NIC, summed over all communicators."""
+
+    node: str
+    rank: int | None
+    pid: int
+    nic: str
+    lanes: int
+    lanes_up: int
+    sent: int
+    """Bytes of messages that arrived, as `received`; what was sent twice counts once."""
+    received: int
+    rtt_us: int
+    """The longest of its lanes."""
+    failures: int
+    """Connections that were lost so far."""
+    last_event: str
+    last_event_s: int
+    """Seconds ago; -1: there was none."""
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+def uses(node: str, process: Mapping[str, Any]) -> list[NicUse]:
+    """One entry per NIC of a process, from the result of :func:`of_processes`."""
+    lanes: dict[str, list[tuple[str, Mapping[str, Any]]]] = {nic["nic"]: [] for nic in process["nics"]}
+    for comm in process["communicators"]:
+        for lane in comm["lanes"]:
+            if lane["nic"]:
+                lanes.setdefault(lane["nic"], []).append((comm["role"], lane))
+    return [_use(node, process, nic, found) for nic, found in lanes.items()]
+
+
+def _use(
+    node: str, process: Mapping[str, Any], nic: str, lanes: list[tuple[str, Mapping[str, Any]]]
+) -> NicUse:
+    def total(key: str, role: str = "") -> int:
+        return sum(lane[key] for its, lane in lanes if role in ("", its))
+
+    events = [lane for _, lane in lanes if lane["last_event_s"] >= 0]
+    # Among events in the same second, a failure is more informative than a success.
+    last = min(events, key=lambda x: (x["last_event_s"], x["last_event"] == "connected"), default=None)
+    return NicUse(
+        node=node,
+        rank=process["rank"],
+        pid=process["pid"],
+        nic=nic,
+        lanes=len(lanes),
+        lanes_up=sum(lane["state"] == "up" for _, lane in lanes),
+        sent=total("bytes", "send"),
+        received=total("bytes", "receive"),
+        rtt_us=max((lane["rtt_us"] for _, lane in lanes), default=0),
+        failures=total("failures"),
+        last_event=last["last_event"] if last else "",
+        last_event_s=last["last_event_s"] if last else -1,
+    )
+
+
+def rates(
+    before: Iterable[NicUse], now: Iterable[NicUse], seconds: float
+) -> dict[tuple[str, int, str], float]:
+    """Bytes per second both ways, by node, pid and NIC."""
+    known = {(use.node, use.pid, use.nic): use.sent + use.received for use in before}
+    found = {}
+    for use in now:
+        key = (use.node, use.pid, use.nic)
+        # Less than before: a communicator was closed, and its bytes went with it.
+        found[key] = max(0, use.sent + use.received - known.get(key, 0)) / seconds if key in known else 0.0
+    return found

@@ -1,0 +1,66 @@
+"""How long a tree's processes waited, as their profiler and net plugins report it."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+
+from cw_snapshot.coordinator.node.monitoring.nic_usage import rank_of, shaped
+from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.records.jobs.local import tree_store
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.network.nccl import plugin_control
+
+_MARK = {"before": int, "at_us": int, "inside_us": int}
+_COMMUNICATOR = {"id": str, "ranks": int, "rank": int, "sent_to_itself": bool, "marks": [_MARK]}
+_LANE = {"id": str, "role": str, "nic": str} | dict.fromkeys(
+    ("samples", "span_us", "waited_us", "rate", "chunk_us"), int
+)
+_REPLIES = {"profiler": {"communicators": [_COMMUNICATOR]}, "net": {"lanes": [_LANE]}}
+_TREE_SECONDS = 8
+_TREE_BYTES = 3 << 20
+
+
+def of_tree(_node: str, settings: Settings, question: Facts) -> Facts:
+    """For `job`, `tree` and `seconds`: see :func:`of_processes`."""
+    record = tree_store(settings.state_dir, question["tree"]).running(question["job"])
+    return of_processes(record.root_pid, question["seconds"])
+
+
+def of_processes(root: int, seconds: float) -> Facts:
+    """The last `seconds` of the `processes` below a root that use a plugin: `pid`, `rank`, and the replies
+    (docs/internals/stragglers.md). If one of them gives none, only `silent`: the reason."""
+    found = []
+    deadline, room = time.monotonic() + _TREE_SECONDS, _TREE_BYTES
+    for member in tree.find(root).members:
+        try:
+            replies = _ask(member.pid, seconds)
+        except procfs.ProcessGoneError:
+            continue
+        except plugin_control.PluginSilentError:
+            return {"silent": f"process {member.pid} does not answer; it may be stopped"}
+        except ValueError:
+            return {"silent": f"what process {member.pid} sent is not a plugin's reply"}
+        room -= len(json.dumps(replies))
+        if room < 0 or time.monotonic() > deadline:
+            return {"silent": "the processes took too long or sent too much"}
+        if replies:
+            found.append({"pid": member.pid, "rank": rank_of(member.pid)} | replies)
+    return {"processes": found}
+
+
+def _ask(pid: int, seconds: float) -> Facts:
+    # A restored or moved process remembers waits from another node. Its start time is that of its arrival.
+    started = procfs.read_stat(pid).starttime / os.sysconf("SC_CLK_TCK")
+    seconds = max(0.0, min(seconds, time.clock_gettime(time.CLOCK_BOOTTIME) - started))
+    found: Facts = {}
+    for kind, shape in _REPLIES.items():
+        try:
+            reply = plugin_control.ask(pid, f"waits {int(seconds * 1000)}", kind=kind)
+        except plugin_control.PluginRefusedError:
+            continue  # the net plugin of an older release
+        if reply is not None:
+            found |= shaped(reply, shape)
+    return found

@@ -1,0 +1,91 @@
+"""Whether a new container's limits leave room for a snapshot's tree.
+
+It is checked beforehand, because with memory.oom.group the kernel kills the whole container, and with it the
+cw-standby that would say why.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.cost.tree_size import HUGE_BYTES
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.memory import family_images
+from cw_snapshot.snapshot.memory.shadows.memory_watch import killed_since
+from cw_snapshot.storage.format.manifest import ZERO, Stream
+from cw_snapshot.storage.pages import PAGE_SIZE
+
+_MIB = 1 << 20
+_OUR_TASKS = 2
+"""criu and cw-init."""
+_OUR_BYTES = 2 * _MIB
+_PROCESS_BYTES = 256 << 10
+"""Both are lower bounds, of criu and of a process's kernel memory: what may fit must not be refused."""
+
+
+class ContainerTooSmallError(CwError):
+    """The container is too small for the job: {why}. The job does not run; its snapshot is intact.
+
+    Fix: start a container with a higher {limit} limit.
+    """
+
+    code = "container-too-small"
+    exit_code = ExitCode.REFUSED
+
+
+def restored_bytes(streams: Iterable[Stream]) -> int:
+    """The least memory that the restored tree is charged: its pages that are not zero, their page tables, and
+    what criu reads from its images of pages, which are shared memory and the pages of families."""
+    total = _OUR_BYTES
+    for stream in streams:
+        if stream.name.startswith("pages/"):
+            written = stream.extents[stream.extents["chunk"] != ZERO]
+            tables = len(np.unique(written["start"] // HUGE_BYTES)) * procfs.PAGE_SIZE
+            total += _PROCESS_BYTES + int(written["pages"].sum(dtype=np.uint64)) * PAGE_SIZE + tables
+        elif stream.name.startswith(("image/pages-", f"{family_images.FOLDER}/pages-")):
+            total += stream.size or 0
+    return total
+
+
+class ContainerRoom:
+    """The limits around the placeholder with this pid, as they are before the restore."""
+
+    def __init__(self, pid: int) -> None:
+        self._folders = cgroups.folders([pid], "memory")  # now: later it may be dead
+        *self._memory, self._machine = cgroups.memory_groups(self._folders)
+        self._tasks = cgroups.pids_of([pid])
+
+    def check(self, streams: Mapping[str, Stream], metadata: Mapping[str, Any]) -> None:
+        """:raises ContainerTooSmallError: the tree can't fit."""
+        needed, swap = restored_bytes(streams.values()), cgroups.swap_left(self._folders)
+        if short := [str(group) for group in self._memory if group.headroom + swap < needed]:
+            why = f"it needs at least {-(-needed // _MIB)} MiB of memory besides what the container uses now"
+            raise ContainerTooSmallError(why=why, limit="memory", evidence=short)
+        tasks = _OUR_TASKS + sum(process.get("threads", 1) for process in metadata["processes"])
+        if short := [str(group) for group in self._tasks if group.limit - group.tasks < tasks]:
+            why = f"its restore needs at least {tasks} more tasks"
+            raise ContainerTooSmallError(why=why, limit="pids", evidence=short)
+
+    def cause(self) -> CwError | None:
+        """Whether a limit explains why the restore has failed."""
+        if killed := list(self._kills()):
+            why = "it ran out of memory during the restore"
+            return ContainerTooSmallError(why=why, limit="memory", evidence=killed)
+        for before in self._tasks[:1]:
+            if (now := cgroups.pids_group(Path(before.place))) and now.refused > before.refused:
+                why = "it ran out of tasks during the restore"
+                return ContainerTooSmallError(why=why, limit="pids", evidence=[str(before)])
+        return None
+
+    def _kills(self) -> Iterator[str]:
+        """In the innermost limit. Kills further out may be other containers'."""
+        for before in self._memory[:1]:
+            if now := cgroups.memory_group(Path(before.place)):
+                yield from killed_since([before], [now])
+            elif killed_since([self._machine], [cgroups.machine()]):
+                yield f"{before} before the restore; the container has ended, and the kernel counts a kill"

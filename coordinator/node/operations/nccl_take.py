@@ -1,0 +1,267 @@
+"""One node's part of the take of a job that may use NCCL (docs/internals/nccl.md)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+
+from cw_snapshot.coordinator.node.operations.gpu_take import GpuTakeWork
+from cw_snapshot.coordinator.node.operations.participant import Workplace
+from cw_snapshot.coordinator.node.operations.refusals import refusals_that_stand
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.nic_choice import NOT_YET, NicStep, NicsThenCut
+from cw_snapshot.coordinator.protocol.node_requests import TakeOrder
+from cw_snapshot.coordinator.protocol.quiesce import Cut, Step
+from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import Finding, Severity, together
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.network.nccl import bootstrap_paths
+from cw_snapshot.snapshot.network.nccl.control import (
+    POLL_SECONDS,
+    NcclFailedError,
+    NcclRanks,
+    Status,
+    described,
+    polls,
+)
+from cw_snapshot.snapshot.preflight.gpu import nccl_findings
+
+
+class NoCutError(CwError):
+    """The ranks did not reach a common point in their NCCL calls. Nothing was destroyed; the job runs on.
+
+    Fix: take again when all ranks train. One that evaluates or saves alone holds up the others.
+    """
+
+    code = "no-cut"
+    exit_code = ExitCode.ABORTED
+
+
+class NcclUnreachableError(CwError):
+    """The ranks don't all reach each other over any NIC on which NCCL could make its communicators anew, so a
+    take would end the job. Nothing was stopped.
+
+    Fix: repair the link, which `cw-snapshot links --test` finds. To move the job instead, use
+    `take --stop --force`: if that take fails, the job is lost. Jobs may use the NICs that CWSNAP_NET_IFNAME
+    names, or else NCCL_SOCKET_IFNAME.
+    """
+
+    code = "nccl-unreachable"
+    exit_code = ExitCode.REFUSED
+
+
+class NcclRefusedError(CwError):
+    """Even without its NCCL communicators the job can't be taken. They were recreated; the job runs on.
+
+    Fix: see each finding. `take --force` tries anyway, and may lose the job.
+    """
+
+    code = "nccl-refused"
+    exit_code = ExitCode.REFUSED
+
+
+class NcclLostError(CwError):
+    """The job's NCCL communicators could not be recreated, so its ranks here were killed.
+
+    Fix: `cw-snapshot stop {job}`, then `cw-snapshot restore latest:{job}`. If they only need longer, raise
+    the setting `nccl_timeout`.
+    """
+
+    code = "nccl-lost"
+    exit_code = ExitCode.HARMED
+
+
+class NcclTakeWork(GpuTakeWork):
+    """Takes the communicators down before the GPU lock and brings them up afterwards, also after a failure.
+    If we die, the ranks' lease runs out and they come up by themselves."""
+
+    def __init__(self, order: TakeOrder, place: Workplace) -> None:
+        super().__init__(order, place)
+        assert order.nccl is not None
+        self._limit = self._up_limit = order.nccl
+        self._lease = deadlines.nccl_lease(order.nccl)
+        self._ranks = NcclRanks(())
+        self._marks: dict[str, float] = {}
+        """CLOCK_MONOTONIC of the points reached."""
+        self._destroying = False
+        self._lost: NcclLostError | None = None
+        self._cause: list[str] = []
+        self._renewing = ExitStack()
+
+    def _work(self) -> dict[Phase, Callable[[], Facts]]:
+        return {**super()._work(), Phase.CUT: self._cut, Phase.DOWN: self._down, Phase.UP: self._up}
+
+    def _find_ranks(self) -> NcclRanks:
+        return NcclRanks(member.pid for member in trees.find(self._root).living)
+
+    def _judge(self, findings: list[Finding]) -> list[Finding]:
+        return nccl_findings.before(findings, self._find_ranks().tell("status"))
+
+    def _freeze(self) -> list[Status]:
+        self._ranks, self._marks = self._find_ranks(), {"frozen": time.monotonic()}
+        statuses = self._ranks.tell(f"freeze {_ms(self._lease)}")
+        self._keep_waiting()
+        return statuses
+
+    def _keep_waiting(self) -> None:
+        self._renewing.close()
+        self._renewing.enter_context(self._ranks.renewed(self._lease / 5))
+
+    def _choose_nics(self, confer: Callable[[Facts], Facts]) -> None:
+        """While the job runs, because a NIC that is silent costs seconds."""
+        with bootstrap_paths.listening(self._find_ranks().tell("status")) as sites:
+            told = confer({**NOT_YET, "sites": [site.to_json() for site in sites]})
+            while told["step"] == NicStep.PROBE:
+                patience = deadlines.nccl_probe(self._limit)
+                asked = zip(sites, told["values"], strict=True)
+                told = confer({"reached": [site.reached(targets, patience) for site, targets in asked]})
+        if told["step"] == NicStep.REFUSE and not (self._order.stop and self._order.force):
+            raise NcclUnreachableError(evidence=told["why"])
+        if told["step"] == NicStep.BIND:
+            for site, nic in zip(sites, told["values"], strict=True):
+                site.bind(nic)
+            self._taking.notes += nccl_findings.about_nics(told.get("avoided", ()), told.get("unchecked", ()))
+
+    def _cut(self) -> Facts:
+        alone = NicsThenCut(Cut(*deadlines.cut_tries(self._limit)))
+        confer = self._place.confer or (lambda report: alone({"": report}, time.monotonic())[""])
+        self._choose_nics(confer)
+        statuses = self._freeze()
+        while True:
+            _expect(statuses, "frozen")
+            told = confer({"statuses": [{**status, "settings": {}} for status in statuses]})
+            match Step(told["step"]):
+                case Step.FAIL:
+                    raise NoCutError(evidence=told["why"])
+                case Step.RETRY:
+                    self._ranks.tell("thaw")
+                    time.sleep(deadlines.THAWED.total_seconds())
+                    statuses = self._freeze()
+                case Step.ARM:
+                    break
+                case step:
+                    self._ranks.tell(step, told["values"])
+                    time.sleep(POLL_SECONDS)
+                    statuses = self._ranks.tell("status")
+        self._up_limit = deadlines.nccl_up(self._limit, self._taking.gpu_bytes)
+        _expect(self._ranks.tell(f"arm {_ms(self._up_limit)}", told["values"]), "armed")
+        self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
+        self._marks["cut"] = self.stopped_since
+        return {}
+
+    def _down(self) -> Facts:
+        self._destroying = True
+        for _ in polls(self._limit):
+            statuses = self._ranks.tell("down")
+            if all(status["state"] != "going-down" for status in statuses):
+                break
+        _expect(statuses, "down")
+        if late := set(self._find_ranks().pids) - set(self._ranks.pids):
+            raise NcclFailedError(pid=min(late), why="it made its first communicator during the take")
+        if statuses:
+            self._prove_down()
+        self._marks["down"] = time.monotonic()
+        return {}
+
+    def _prove_down(self) -> None:
+        for _ in range(3):  # threads take a moment to exit
+            time.sleep(deadlines.NCCL_WATCHDOG.total_seconds())
+            found = nccl_findings.left(trees.find(self._root))
+            if not (bad := refusals_that_stand(found, force=self._order.force)):
+                return
+        raise NcclRefusedError(evidence=[str(finding) for finding in together(bad)])
+
+    def _lock(self) -> Facts:
+        _expect(self._ranks.tell("renew"), "down")
+        self._marks["locking"] = time.monotonic()
+        return super()._lock()
+
+    def _hold(self) -> Facts:
+        self._renewing.close()  # a held rank's lease stands still, and criu can't dump a waiting caller
+        _expect(self._ranks.tell("renew"), "down")
+        return super()._hold()
+
+    def _skeleton(self) -> Facts:
+        # A snapshot that lacks a rank could never be restored, yet it would be the latest.
+        if gone := set(self._ranks.pids) - {member.pid for member in self._taking.tree.living}:
+            raise NcclFailedError(pid=min(gone), why="it has exited")
+        return super()._skeleton()
+
+    def _up(self) -> Facts:
+        if not self._ranks.pids:
+            return {}
+        if not self._order.stop:
+            self._resume()
+        marks, report = self._marks, self.report
+        times = {name: at and at + marks["locking"] - marks["frozen"] for name, at in report.times.items()}
+        times |= {name: marks[name] - marks["frozen"] for name in ("cut", "down")}
+        if not self._order.stop:
+            self._pause_end = time.monotonic()
+            times |= {"released": times["went"], "went": self._pause_end - marks["frozen"]}
+            report.pause_seconds = round(times["went"], 6)
+        report.times = {name: round(at, 6) for name, at in times.items()}
+        return {"times": report.times, "notes": list(map(str, self._taking.notes))}
+
+    def _resume(self) -> None:
+        """A loss is raised at the end, because the snapshot may still become durable."""
+        others_may_be_down = self._place.confer is not None and "cut" in self._marks and not self.aborted
+        if not (self._destroying or others_may_be_down):
+            self._ranks.tell_each("thaw")
+        left = self._ranks.up(deadlines.nccl_resumed(self._up_limit))
+        if any(status["state"] == "lost" for status in left):
+            self._keep_waiting()  # a job that learns of the loss exits, and takes its shadows along
+            self._lost = NcclLostError(job=self._order.job, evidence=described(left))
+        elif left:
+            what, fix = "ranks have not confirmed that NCCL works again", "check that the job makes steps"
+            self._taking.notes.append(
+                Finding("nccl-waits", Severity.WARNING, what, "; ".join(described(left)), fix)
+            )
+        self._ranks = NcclRanks(())
+
+    def _conclude(self) -> None:
+        self._resume()
+        self._renewing.close()
+        lost, self._lost = self._lost, None
+        if lost is not None:
+            with suppress(CwError):
+                if not self._job_ended():
+                    trees.kill(trees.find(self._root).members)
+            lost.evidence += self._cause
+            raise lost
+
+    def finish(self, *, durable: bool) -> None:
+        self._renewing.close()
+        super().finish(durable=durable)
+        if not self.report.stopped_job:
+            self._conclude()
+
+    def undo(self, error: BaseException | None = None) -> None:
+        self._renewing.close()
+        super().undo(error)  # if the GPUs don't come back, the lease waits for them
+        if isinstance(error, CwError) and not isinstance(error, NcclLostError):
+            self._cause = [f"before that: {error.message}", *error.evidence]
+        if self._place.confer is None:
+            self._conclude()
+
+    def rejoin(self) -> None:
+        self._conclude()
+
+    def explain(self, error: BaseException) -> BaseException:
+        return error if isinstance(error, NcclLostError) else super().explain(error)
+
+
+def _ms(time_: timedelta) -> int:
+    return round(time_.total_seconds() * 1000)
+
+
+def _expect(statuses: list[Status], state: str) -> None:
+    for status in statuses:
+        if status["refusals"]:
+            raise NcclFailedError(pid=status["pid"], why=f"it uses {str(status['refusals'][0])[:100]}")
+        if status["state"] != state or status["why"]:
+            why = status["why"][:300] or f"it is {status['state'][:20]}, not {state}"
+            raise NcclFailedError(pid=status["pid"], why=why)

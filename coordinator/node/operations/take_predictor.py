@@ -1,0 +1,75 @@
+"""Predict a take from the job's facts, this machine's pace and earlier takes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+from cw_snapshot.coordinator.node.operations import calibration
+from cw_snapshot.coordinator.node.operations.take_report import Collapsing
+from cw_snapshot.coordinator.open_repository import repository_name
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.operations.take_history import past_takes, rates
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.snapshot.cost import collapse, tree_size
+from cw_snapshot.snapshot.cost.collapse import Candidate
+from cw_snapshot.snapshot.cost.predict import JobFacts, Prediction, Rates, predict
+from cw_snapshot.snapshot.kernel import cgroups
+from cw_snapshot.snapshot.kernel.tree import Tree
+
+_HEADROOM_PARTS = 4
+"""A collapse may use 1/N of the available memory, because the shadows need some too."""
+
+
+class Expectation:
+    """Predicts takes of one job; pace and history are looked up once."""
+
+    def __init__(self, job: str, settings: Settings) -> None:
+        self._pace = calibration.pace(settings.state_dir)
+        self.rates: Rates = rates(
+            list(past_takes(settings.state_dir)), job, repository_name(settings), settings.threads
+        )
+
+    def of(self, facts: JobFacts, spent_seconds: float = 0.0) -> Prediction:
+        """What a take of such a job would cost.
+
+        :param spent_seconds: time already spent on the take.
+        """
+        return predict(facts, self._pace, self.rates, spent_seconds)
+
+    def after_collapse(self, now: Prediction, candidates: list[Candidate]) -> Prediction:
+        """What a take would cost if all these were huge pages."""
+        return self.of(collapsed(now.facts, candidates))
+
+    def planned_collapse(self, tree: Tree, now: Prediction) -> Collapsing:
+        """The most that `--collapse` could gain. The job may forbid huge pages."""
+        candidates = collapse.find(tree)
+        return Collapsing(
+            collapse.planned(candidates),
+            now.pause_seconds,
+            self.after_collapse(now, candidates).pause_seconds,
+        )
+
+    def collapse(self, tree: Tree, before: Prediction) -> Collapsing:
+        """Collapse the running job's small pages into huge pages, then predict again."""
+        candidates = collapse.find(tree)
+        left = min(group.headroom for group in cgroups.memory_of(m.pid for m in tree.living))
+        done = collapse.collapse(
+            candidates,
+            headroom=left // _HEADROOM_PARTS,
+            limit=deadlines.collapse_limit(len(candidates) * tree_size.HUGE_BYTES),
+        )
+        # Keep the earlier CPU load, so the report shows only the gain from huge pages.
+        after = replace(tree_size.read(tree), busy=before.facts.busy, gpu_bytes=before.facts.gpu_bytes)
+        return Collapsing(done, before.pause_seconds, self.of(after).pause_seconds)
+
+
+def collapsed(facts: JobFacts, candidates: list[Candidate]) -> JobFacts:
+    """The facts of a job in which these ranges are huge pages."""
+    ranges = Counter(c.pid for c in candidates)
+    pages: Counter[int] = Counter()
+    for candidate in candidates:
+        pages[candidate.pid] += candidate.pages
+    forks = tuple(fork.collapsed(ranges[fork.pid], pages[fork.pid]) for fork in facts.forks)
+    growth = sum(c.growth_bytes for c in candidates)
+    return replace(facts, forks=forks, private_bytes=facts.private_bytes + growth)

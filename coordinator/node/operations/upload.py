@@ -1,0 +1,187 @@
+"""Store a node's data in the repository: after the pause, or from within it where shadows don't fit."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from cw_snapshot.coordinator.node.operations.take_errors import ShadowsDoNotFitError
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.owners import ROOT
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.shares.writer import SharingWriter
+from cw_snapshot.coordinator.thread_priority import job_waits, yield_to_job
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.cost.predict import Prediction
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.memory.shadows.shadow_pages import Stream
+from cw_snapshot.snapshot.metadata.schema import fault_in
+from cw_snapshot.snapshot.preflight.job.headroom import free_bytes
+from cw_snapshot.snapshot.preflight.job.shadow_budget import ShadowBudget
+from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.interfaces import ChunkBroker
+from cw_snapshot.storage.read.sequential import AheadLimits
+from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
+
+_MEMORY_PARTS = 4
+"""Buffers get 1/N of the available memory ..."""
+_LEAST_MEMORY = 512 << 20
+"""... but no less than this ..."""
+_LEAST_IN_GROUP = 128 << 20
+"""... or, where our own control group is short of memory, than a writer needs."""
+
+
+def _budgets() -> dict[str, int]:
+    """Bytes for the buffers of all takes, in each of our memory groups and on the machine."""
+    *groups, _ = cgroups.memory_of([os.getpid()])
+    in_groups = {group.place: max(group.headroom // _MEMORY_PARTS, _LEAST_IN_GROUP) for group in groups}
+    return in_groups | {"machine": max(procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS, _LEAST_MEMORY)}
+
+
+def usual_memory() -> int:
+    """Buffer size in bytes of a take that runs alone, without `--limit-memory`."""
+    return min(_budgets().values())
+
+
+def share_memory(settings: Settings) -> tuple[Settings, AheadLimits]:
+    """Split memory for reading trees and storing them again. Returns the writer's settings and the reader's
+    budget for repeated chunks, which is half of what the writer can spare."""
+    memory = settings.limit_memory or usual_memory()
+    kept = max(0, memory - _LEAST_MEMORY) // 2
+    return replace(settings, limit_memory=memory - kept), AheadLimits(kept=kept)
+
+
+def tree_writer(
+    repository: Repository,
+    broker: ChunkBroker,
+    settings: Settings,
+    progress: Callable[[WriteStats], None],
+    owner: str = ROOT,
+) -> TreeWriter:
+    """A writer for one tree, whose threads take only what the job leaves. It shares memory with all others.
+
+    :param owner: of the job.
+    """
+    budgets = {place: max(size, settings.limit_memory or 0) for place, size in _budgets().items()}
+    writer = SharingWriter(
+        repository,
+        broker,
+        threads=settings.threads,
+        memory=settings.limit_memory or min(budgets.values()),
+        compression=settings.compression,
+        progress=progress,
+        worker_init=yield_to_job,
+    )
+    writer.share(owner, budgets)
+    return writer
+
+
+def about_room(settings: Settings, predicted: Prediction) -> list[Finding]:
+    """A warning when the disk of the repository may be too small for the snapshot. S3 does not report free
+    space."""
+    if settings.repository is None:
+        return []
+    try:
+        room = free_bytes(Path(settings.repository))
+    except OSError:  # remote or missing; opening it reports that
+        return []
+    known = predicted.stored_bytes
+    needed = predicted.stored_most_bytes if known is None else known
+    if room is None or room >= needed:
+        return []
+    evidence = f"{room >> 20} MiB free, {'at most' if known is None else 'about'} {needed >> 20} MiB to store"
+    fix = "free space there, or take into another repository"
+    return [Finding("store-room", Severity.WARNING, "the snapshot may not fit into the store", evidence, fix)]
+
+
+class Storing:
+    """Stores everything of one take of a tree. :meth:`close` it in any case.
+
+    :param tree: number of the tree among those of the job.
+    """
+
+    def __init__(self, node: NodeTake, writer: TreeWriter, threads: int, tree: int) -> None:
+        self._node, self._writer, self._tree = node, writer, tree
+        self._pool = ThreadPoolExecutor(threads, "read", initializer=yield_to_job)
+        self._reads: list[Future[None]] = []
+        self.total = 0
+        """Bytes to store, as far as they are known."""
+
+    def until_it_fits(self, budget: ShadowBudget, deadline: float) -> None:
+        """In the pause: begin with the pages, and return when the job may resume.
+
+        :param deadline: CLOCK_MONOTONIC at which the pause must be over.
+        :raises ShadowsDoNotFitError: it has passed.
+        """
+        with self._explained(), job_waits():
+            self._add(self._node.page_streams())
+            while (held := self._node.held_bytes()) is not None and not budget.fits(held):
+                for read in filter(Future.done, self._reads):
+                    read.result()
+                if time.monotonic() > deadline:
+                    evidence = [f"{held >> 20} of {self.total >> 20} MiB were still to be read"]
+                    raise ShadowsDoNotFitError(evidence=evidence)
+                time.sleep(deadlines.LOOK.total_seconds())
+
+    def finish(self) -> ManifestRef:
+        """Store the rest, and the manifest."""
+        with self._explained():
+            self._add(self._node.streams())
+            try:
+                for read in self._reads:
+                    read.result()
+            except BaseException:
+                self.close()
+                raise
+            metadata = self._node.metadata()
+            if fault := fault_in(metadata):  # now, while the job runs, and not at its restore
+                raise RuntimeError(f"a restore would refuse this snapshot: {fault}")
+            return self._writer.finish(metadata)
+
+    def close(self) -> None:
+        """Abort unless finished, and wait for all threads."""
+        self._pool.shutdown(wait=False, cancel_futures=True)
+        self._writer.close()
+        self._pool.shutdown()
+
+    def _add(self, streams: Sequence[Stream]) -> None:
+        sizes = [sum(size for _, size in stream.source.runs()) for stream in streams]
+        self.total += sum(sizes)
+        add = self._writer.add_stream
+        for one, begin in zip(streams, begins(sizes, self._tree), strict=True):
+            self._reads.append(self._pool.submit(add, one.name, one.source, one.lane, one.size, begin=begin))
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except (CwError, OSError) as error:
+            if cause := self._node.lost_to(error):
+                raise cause from error
+            raise
+
+
+def begins(sizes: Sequence[int], tree: int) -> list[float]:
+    """Where the reading of each stream begins, as a share of it.
+
+    The ranks of a data-parallel job hold the same tensors. When all are read from the front, the first one
+    claims, compresses and stores everything. So rank r begins at the r-th of 0, 1/2, 1/4, 3/4, 1/8, …:
+    however many ranks there are, these offsets are evenly spread.
+
+    :param sizes: bytes of each stream; those of at least half the largest size count as ranks.
+    :param tree: number of the tree; the others are assumed to have as many ranks.
+    """
+    largest = max(sizes, default=0)
+    ranks = [index for index, size in enumerate(sizes) if size and 2 * size >= largest]
+    found = [0.0] * len(sizes)
+    for number, index in enumerate(ranks, tree * len(ranks)):
+        found[index] = int(f"{number:b}"[::-1], 2) / (1 << number.bit_length())
+    return found

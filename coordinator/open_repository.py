@@ -1,0 +1,88 @@
+"""Opening the configured repository with the keys from the settings and the environment.
+
+A passphrase comes from a file or the environment, never from a command line, which every user of the
+machine can read.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from cw_snapshot.coordinator.input_files import KEY
+from cw_snapshot.coordinator.settings import CONFIG_FILE, Settings
+from cw_snapshot.coordinator.trusted_paths import check_file
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.encryption.keys import LEAST_KEY_FILE, KeyFile, Passphrase, WrappingSecret
+
+VARIABLE = "CW_SNAPSHOT_PASSPHRASE"
+"""Holds a passphrase itself."""
+
+
+class BadKeyFileError(CwError):
+    """The {kind} can't be read from {path}: {why}.
+
+    Fix: name a readable file; `head -c 32 /dev/urandom >FILE` makes a new key file.
+    """
+
+    code = "bad-key-file"
+    exit_code = ExitCode.USAGE
+
+
+def read_passphrase(path: Path) -> Passphrase:
+    """The passphrase in a file, without the trailing newline."""
+    return Passphrase(_read(path, "passphrase", least=1), str(path))
+
+
+def read_key_file(path: Path) -> KeyFile:
+    """The key in a file, whatever its form, without the trailing newline."""
+    return KeyFile(_read(path, "key", least=LEAST_KEY_FILE), str(path))
+
+
+def _read(path: Path, kind: str, *, least: int) -> bytes:
+    try:
+        check_file(path)
+        data = KEY.read(path)
+    except OSError as error:
+        raise BadKeyFileError(kind=kind, path=path, why=error.strerror) from error
+    if len(data) < least or not data.strip(b"\r\n"):
+        why = f"it has {len(data)} bytes; {least} to {KEY.largest} are allowed"
+        raise BadKeyFileError(kind=kind, path=path, why=why)
+    return data.rstrip(b"\r\n")
+
+
+def given_keys(settings: Settings, environment: Mapping[str, str] = os.environ) -> list[WrappingSecret]:
+    """The keys that the user supplied for an encrypted repository."""
+    keys: list[WrappingSecret] = []
+    if settings.key_file is not None:
+        keys.append(read_key_file(settings.key_file))
+    if settings.passphrase_file is not None:
+        keys.append(read_passphrase(settings.passphrase_file))
+    if text := environment.get(VARIABLE, "").rstrip("\r\n"):  # such secrets often come from files
+        keys.append(Passphrase(os.fsencode(text), VARIABLE))
+    return keys
+
+
+def repository_url(settings: Settings) -> str:
+    """:raises UsageError: no repository was named."""
+    if settings.repository is None:
+        raise UsageError(
+            what="no repository was named: give --repo, set CW_SNAPSHOT_REPOSITORY, or write "
+            f"`repository:` into {CONFIG_FILE}"
+        )
+    return settings.repository
+
+
+def repository_name(settings: Settings) -> str | None:
+    """The repository as records name it: without the options of its address."""
+    return settings.repository.partition("?")[0] if settings.repository else None
+
+
+def open_repository(settings: Settings, asked: Sequence[Passphrase] = ()) -> Repository:
+    """Open the configured repository.
+
+    :param asked: passphrases entered at the prompt.
+    """
+    return Repository.open(repository_url(settings), [*given_keys(settings), *asked])

@@ -1,0 +1,350 @@
+"""Nodes of a cluster: each tree's work runs in a worker of its node's agent."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import asdict, replace
+from datetime import timedelta
+from functools import partial
+
+from cw_snapshot.coordinator.cache.repository import CachedRepository
+from cw_snapshot.coordinator.cluster import leases
+from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.interrupted_migration import located
+from cw_snapshot.coordinator.cluster.jobs import StillRuns, refuse_if_running
+from cw_snapshot.coordinator.cluster.lease_quorum import panel_of
+from cw_snapshot.coordinator.cluster.replication import Replication
+from cw_snapshot.coordinator.lead.reports import TakeReport
+from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.operations import failures, incarnations
+from cw_snapshot.coordinator.operations.agent_transport import NodeLinks
+from cw_snapshot.coordinator.operations.cluster_findings import without_inner_connections
+from cw_snapshot.coordinator.operations.containers import old_tree, place_into
+from cw_snapshot.coordinator.operations.executor import Landing, Site
+from cw_snapshot.coordinator.operations.phase_driver import Conducted
+from cw_snapshot.coordinator.operations.placement import PlacementError, choose_nodes, member_names
+from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
+from cw_snapshot.coordinator.protocol.barrier import Outcome, Phase
+from cw_snapshot.coordinator.protocol.epochs import Epochs
+from cw_snapshot.coordinator.protocol.node_requests import Order, RestoreOrder
+from cw_snapshot.coordinator.protocol.transport import Facts, Links
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.node_requests import to_wire
+from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
+from cw_snapshot.coordinator.protocol.wire.service import NCCL_PROTOCOL
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError, JobNotRunningError
+from cw_snapshot.coordinator.records.operation_records import last_durable
+from cw_snapshot.coordinator.records.operations.recording import new_name
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.signals import InterruptedBySignalError
+from cw_snapshot.errors import CwError, UsageError
+from cw_snapshot.snapshot.tcp import resets
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.interfaces import ChunkBroker
+from cw_snapshot.storage.write.broker import LocalBroker
+
+
+class AgentSite(Site):
+    """:raises NoClusterError: on first use, if there is no `cluster` and the settings name none."""
+
+    in_cluster = True
+
+    def __init__(
+        self, store: JobRecords, settings: Settings, nodes: Sequence[str], cluster: Cluster | None = None
+    ) -> None:
+        super().__init__(store, settings)
+        self.nodes = list(nodes)
+        self._loaded = cluster
+        self._clients: Mapping[str, AgentClient] = {}
+        self._facts: Mapping[str, wire.NodeFacts] = {}
+        self._bytes: dict[str | None, tuple[int, int]] = {}
+        self._sums = (0, 0)
+        self._links: NodeLinks | None = None
+
+    @property
+    def cluster(self) -> Cluster:
+        if self._loaded is None:
+            if self.settings.cluster is None:
+                raise NoClusterError()
+            self._loaded = Cluster.load(self.settings.cluster)
+        return self._loaded
+
+    def job(self, job: str) -> ClusterJob:
+        if (found := self.store.cluster.find(job)) is None:
+            raise JobNotFoundError(job=job)
+        return found
+
+    def _lock(self, job: str) -> AbstractContextManager[None]:
+        return self.store.cluster.alone(job)
+
+    def connect(self, job: str, nodes: Sequence[str]) -> Mapping[str, wire.NodeFacts]:
+        """Reach these nodes, once in each session."""
+        if not self._clients:
+            self._clients = self._held.enter_context(self.cluster.connect(nodes))
+            self._held.callback(setattr, self, "_clients", {})
+            self._facts = answers_of(ask_all({n: partial(c.describe, job) for n, c in self._clients.items()}))
+        return self._facts
+
+    def _most_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
+        self.connect(job, nodes)
+        questions = {
+            tree: partial(self._clients[node].ask, "sockets", {"job": job, "tree": tree})
+            for tree, node in enumerate(nodes)
+        }
+        answers = ask_all(questions, only_reads=True).values()  # older agents don't know the topic
+        return max((answer["sockets"] for answer in answers if not isinstance(answer, CwError)), default=0)
+
+    @property
+    def interfaces(self) -> dict[str, dict[str, list[str]]]:
+        """Addresses of every node by interface, without those for management."""
+        return self._addresses(management=False)
+
+    def _addresses(self, *, management: bool) -> dict[str, dict[str, list[str]]]:
+        return {
+            node: {i.name: list(i.addresses) for i in f.interfaces if i.name.startswith("mgmt") == management}
+            for node, f in self._facts.items()
+        }
+
+    def link(
+        self,
+        nodes: Sequence[str],
+        orders: Sequence[Order],
+        repository: Repository | None,
+        broker: ChunkBroker,
+        *,
+        gpu: bool,
+    ) -> Links:
+        return self.link_members(member_names(nodes), nodes, orders, repository, broker, gpu=gpu)
+
+    def link_members(
+        self,
+        members: Sequence[str],
+        nodes: Sequence[str],
+        orders: Sequence[Order],
+        repository: Repository | None = None,
+        broker: ChunkBroker | None = None,
+        *,
+        gpu: bool = False,
+    ) -> NodeLinks:
+        """As :meth:`link`, with a name for each member."""
+        job, broker = orders[0].job, broker or LocalBroker(ChunkIndex(()))
+        self.connect(job, nodes)
+        newest = max(facts.newest_epoch for facts in self._facts.values())
+        common = wire.Begin(
+            epoch=Epochs(self.settings.state_dir / "epochs.json").next(job, newest),
+            operation=self.op.id if self.op else new_name("plan"),
+            repository_key=repository.config.master if repository else None,
+        )
+        if isinstance(repository, CachedRepository) and isinstance(orders[0], RestoreOrder):
+            common.restore.whereabouts = json.dumps(asdict(repository.whereabouts(orders[0].snapshot)))
+        begins = {m: to_wire(order, self.settings, gpu=gpu) for m, order in zip(members, orders, strict=True)}
+        for begin in begins.values():
+            begin.MergeFrom(common)
+        self.refuse_old_agents(nodes, max(begin.protocol for begin in begins.values()))
+        self._links = NodeLinks(
+            {m: self._clients[node] for m, node in zip(members, nodes, strict=True)}, begins, broker
+        )
+        return self._links
+
+    def refuse_old_agents(self, nodes: Sequence[str], wanted: int) -> None:
+        """They would refuse too, but gRPC may lose the reason when a stream ends while we write to it."""
+        if old := [node for node in dict.fromkeys(nodes) if self._facts[node].protocol < wanted]:
+            facts, evidence = self._facts[old[0]], [f"too old: {', '.join(old)}"]
+            raise NewerProtocolError(
+                wanted=wanted, node=old[0], version=facts.version, known=facts.protocol, evidence=evidence
+            )
+
+    def before(self, phase: Phase) -> None:
+        if phase in (Phase.PAGES, Phase.UPLOAD):
+            self.stage(phase)
+        elif self.op:
+            self.op.phase(phase)
+
+    def bytes_done(self, member: str | None, done: int, total: int) -> None:
+        before, self._bytes[member] = self._bytes.get(member, (0, 0)), (done, total)
+        self._sums = self._sums[0] + done - before[0], self._sums[1] + total - before[1]
+        self._progress.bytes_done(*self._sums)
+        if self.op:
+            self.op.progress(done, total, member)
+
+    def _kill(self, job: str, incarnation: int, nodes: Mapping[int, str]) -> dict[str, str]:
+        """Kill the trees of these numbers. Returns the nodes where that failed, and why."""
+        answers = ask_all(
+            {t: partial(self._clients[n].end, job, t, timedelta(), incarnation) for t, n in nodes.items()}
+        )
+        return {nodes[tree]: a.message for tree, a in answers.items() if isinstance(a, CwError)}
+
+    # -- takes --------------------------------------------------------------------------
+
+    def check(self, request: TakeRequest) -> Facts:
+        if request.collapse:
+            raise UsageError(
+                what=f"job {request.job} runs on nodes of a cluster; --collapse needs one that does not"
+            )
+        self.nodes = located(self.store.cluster, self.job(request.job), self.cluster).nodes
+        return {}
+
+    def watch(self, request: TakeRequest) -> Callable[[], bool]:
+        return StillRuns(self.store.cluster, self.job(request.job), self.cluster)
+
+    def replication(self, repository: Repository) -> Replication | None:
+        assert self.op is not None
+        if not any(facts.cache for facts in self.connect(self.op.job, self.nodes).values()):
+            return None
+        return Replication(self.cluster, self.settings, self.op, self.nodes, repository)
+
+    def _node_addresses(self) -> set[str]:
+        return {
+            address for facts in self._facts.values() for i in facts.interfaces for address in i.addresses
+        }
+
+    def _brief(self, facts: Mapping[str, Facts]) -> None:
+        assert self._links is not None
+        self._links.brief(facts)
+
+    def knows_nccl(self, job: str) -> bool:
+        return all(facts.protocol >= NCCL_PROTOCOL for facts in self.connect(job, self.nodes).values())
+
+    def expected_durable(self, request: TakeRequest) -> float | None:
+        return last_durable(self.settings.state_dir, request.job)
+
+    def findings(self, job: str, facts: Mapping[str, Facts]) -> dict[str, Facts]:
+        found = {member: told["findings"] for member, told in facts.items()}
+        kept = without_inner_connections(found, self.job(job).former_addresses)
+        return {member: {**told, "findings": kept[member]} for member, told in facts.items()}
+
+    def summary(self, report: TakeReport) -> tuple[int, Facts]:
+        job = self.job(report.job)
+        return job.incarnation, {
+            "take": {
+                "pause_seconds": report.pause_seconds,
+                "paused_at": report.paused_at,
+                "node_times": report.node_times,
+                "pages": report.pages,
+            },
+            "processes": report.processes,
+            "cluster_job": asdict(job),
+            "interfaces": self.interfaces,
+            "management": self._addresses(management=True),
+            "records": [facts["record"] for facts in report.node_facts.values()],
+            "job": None,
+        }
+
+    def raise_take_failure(self, done: Conducted, snapshot: str) -> None:
+        finished = done.barrier.outcome is Outcome.DONE
+        if done.raised and (finished or not isinstance(done.raised, InterruptedBySignalError)):
+            raise done.raised
+        if not finished:
+            raise failures.of_take(done) from done.raised
+        failures.refuse_harm(done, snapshot)
+
+    def keep_down(self, job: str) -> None:
+        self.store.cluster.keep_down(self.job(job))
+
+    def end_silent(self, job: str, done: Conducted) -> list[str]:
+        silent = {
+            t: self.nodes[t] for t, member in enumerate(member_names(self.nodes)) if member in done.silent
+        }
+        return [
+            f"the tree on {node} may still run, and continues without the others: {why}. "
+            f"`cw-snapshot stop {job}` ends it"
+            for node, why in self._kill(job, self.job(job).incarnation, silent).items()
+        ]
+
+    # -- restores -----------------------------------------------------------------------
+
+    def accept(self, commit: Commit) -> None:
+        choose_nodes(len(commit.nodes), self.nodes)
+
+    @contextmanager
+    def landing(self, request: RestoreRequest, commit: Commit, repository: Repository) -> Iterator[Landing]:
+        job, cluster, known = commit.job, self.cluster, self.store.cluster.find(commit.job)
+        where = incarnations.may_run_on(self.store.cluster, commit, known, cluster.nodes)
+        if term := incarnations.lease_term(request, commit, known):
+            leases.check(cluster, term)
+        if request.replaces:
+            if known and known.stop_asked:
+                raise JobNotRunningError(job=job, state="it was stopped meanwhile")
+            cluster = cluster.only(cluster.nodes.keys() - request.assume_dead)
+        # We have just ended the incarnation that this replaces. No other node's agent may keep the job down.
+        check = partial(refuse_if_running, job, patient=not request.replaces)
+        if self.op is None:
+            check(where, cluster, request.assume_dead)
+            yield self._place(request, commit, repository)
+            return
+        name, needed = self.op.id, [node for node in where if node not in request.assume_dead]
+        try:
+            check(needed, cluster.only(needed))
+            with ThreadPoolExecutor(1) as aside:
+                # All other nodes may be dead, and that takes time to find out.
+                awake = aside.submit(check, needed, cluster, request.assume_dead, name)
+
+                def confirm() -> None:
+                    # Another machine may have started at the same time. By now both restores are known to
+                    # their nodes, so at least one finds the other.
+                    check([], awake.result(), operation=name)
+                    if term:
+                        leased.enter_context(self._leased(self.job(job), name, request.assume_dead))
+                    else:
+                        leases.do_without(job, awake.result())
+
+                incarnation = max(one.incarnation for one in (commit, known, request.replaces) if one) + 1
+                landing = replace(
+                    self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
+                )
+                record = incarnations.new_record(request, commit, landing, term)
+                recorded = incarnations.recorded(
+                    self.store.cluster, record, known, due=bool(request.replaces)
+                )
+                with recorded, ExitStack() as leased:
+                    yield landing
+        except InterruptedBySignalError as error:
+            raise failures.RestoreAbortedError(cause=error.message, fix="restore again.") from error
+
+    @contextmanager
+    def _leased(self, job: ClusterJob, operation: str, dead: Sequence[str]) -> Iterator[None]:
+        """Get a lease for a restore, and send it to the members with the next phase."""
+        assert self._links is not None
+        self.refuse_old_agents(job.nodes, leases.PROTOCOL)
+        with panel_of(job.id, self.cluster) as panel:
+            lease = leases.begin(panel, job, timedelta(seconds=job.lease), restore=operation, dead=dead)
+            members = zip(member_names(job.nodes), job.nodes, strict=True)
+            self._links.brief({member: {"lease": asdict(lease), "node": node} for member, node in members})
+            try:
+                yield
+            except CwError as error:
+                if not isinstance(error, failures.RestoreUnsureError):
+                    leases.withdraw(panel, lease)
+                raise
+
+    def _place(self, request: RestoreRequest, commit: Commit, repository: Repository) -> Landing:
+        nodes = self.nodes if request.is_placed else choose_nodes(len(commit.nodes), self.nodes)
+        self.connect(commit.job, nodes)
+        times = commit.summary.get("take", {}).get("node_times", {})
+        if any("down" in one for one in times.values()) and not self.knows_nccl(commit.job):
+            raise PlacementError(nodes=", ".join(self.nodes), evidence=["an agent is too old for NCCL jobs"])
+        known, managed = (commit.summary.get(key, {}) for key in ("interfaces", "management"))
+        taken = [(m.node, open_tree(repository, m.ref).metadata) for m in commit.nodes]
+        old = [old_tree(node, known.get(node, {}), tree, managed.get(node)) for node, tree in taken]
+        job = commit.summary.get("cluster_job") or {}
+        former, management = job.get("former_addresses", {}), self._addresses(management=True)
+        placement = place_into(old, nodes, self.interfaces, former, request.into, management=management)
+        gpu, outside = any("gpu" in tree for _, tree in taken), resets.outside([tree.sockets for tree in old])
+        return Landing(nodes, 0, placement.after_moves(job), gpu, outside=outside)
+
+    def raise_restore_failure(self, job: str, done: Conducted, landing: Landing) -> None:
+        outcome = done.barrier.outcome
+        if done.raised and not isinstance(done.raised, InterruptedBySignalError):
+            raise done.raised
+        if outcome is not Outcome.DONE:
+            # After GO, a node that has heard COMPLETE keeps its tree.
+            running = dict(enumerate(landing.nodes)) if outcome is Outcome.LOST else {}
+            raise failures.of_restore(
+                job, done, self._kill(job, landing.incarnation, running)
+            ) from done.raised

@@ -1,0 +1,107 @@
+"""Snapshots of containers: where they may be restored, and with which addresses."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from cw_snapshot.coordinator.operations.placement import Interfaces, OldTree, Placement, member_names, place
+from cw_snapshot.coordinator.records.jobs.standbys import Target
+from cw_snapshot.coordinator.records.owners import owner_of_commit
+from cw_snapshot.coordinator.slurm_allocation import labels_here
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.format.commit import Commit
+
+
+class ContainerSnapshotError(CwError):
+    """Snapshot {snapshot} is of a job in {count}, and runs only in as many new ones of the same image.
+
+    Fix: {how}
+    """
+
+    code = "container-snapshot"
+    exit_code = ExitCode.REFUSED
+
+
+class HostSnapshotError(CwError):
+    """Snapshot {snapshot} was not taken from a container, and can't be restored into one.
+
+    Fix: restore it without --into, or give the container another job id.
+    """
+
+    code = "host-snapshot"
+    exit_code = ExitCode.REFUSED
+
+
+class OtherOwnersContainerError(CwError):
+    """Snapshot {snapshot} belongs to {owner}, and the container to {other}, who could read its memory.
+
+    Fix: start the container as the job's owner.
+    """
+
+    code = "other-owners-container"
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+def check_targets(commit: Commit, targets: Sequence[Target] = ()) -> None:
+    """:raises ContainerSnapshotError: it needs more or fewer containers.
+    :raises OtherOwnersContainerError: one belongs to somebody else."""
+    for target in targets:
+        if target.owner != (owner := owner_of_commit(commit)):
+            raise OtherOwnersContainerError(snapshot=commit.snapshot, owner=owner, other=target.owner)
+    old = commit.summary.get("containers", ())
+    if len(old) == len(targets):
+        return
+    if not old:
+        raise HostSnapshotError(snapshot=commit.snapshot)
+    several = f"start them with `cw-standby --nnodes {len(old)}` in front of the command (docs/guides/containers.md)."
+    one = (
+        "start one with the same user and volumes that runs `sleep infinity`, then "
+        f"`cw-snapshot restore {commit.snapshot} --into CONTAINER`. Or use cw-standby (docs/guides/containers.md)."
+    )
+    raise ContainerSnapshotError(
+        snapshot=commit.snapshot,
+        count="one container" if len(old) == 1 else f"{len(old)} containers",
+        how=one if len(old) == 1 else several,
+        evidence=sorted({f"{c['runtime']} {c['image']} {c['image_digest']}".strip() for c in old}),
+    )
+
+
+def old_tree(
+    node: str, interfaces: Interfaces, metadata: Mapping[str, Any], management: Interfaces | None = None
+) -> OldTree:
+    """A tree with its container's addresses, or else with those of its node."""
+    container = metadata.get("container", {})
+    if container.get("own_network"):
+        return OldTree(node, container["interfaces"], metadata["sockets"])
+    return OldTree(node, interfaces, metadata["sockets"], management or {})
+
+
+def place_into(
+    old: Sequence[OldTree],
+    nodes: Sequence[str],
+    interfaces: Mapping[str, Interfaces],
+    former: Mapping[str, str],
+    targets: Sequence[Target],
+    *,
+    management: Mapping[str, Interfaces] | None = None,
+) -> Placement:
+    """As :func:`place`. A container with a network of its own counts as a node."""
+    hosts, known = list(nodes), dict(interfaces)
+    for tree, (member, target) in enumerate(zip(member_names(nodes), targets, strict=False)):
+        if target.interfaces is not None:
+            hosts[tree], known[member] = member, target.interfaces
+    found = place(old, hosts, known, former, management)
+    return replace(found, trees=[replace(tree, node=nodes[tree.tree]) for tree in found.trees])
+
+
+def record_in(target: Target, record: Mapping[str, Any], placement: Placement | None) -> dict[str, Any]:
+    """A job's record, with the old container's facts replaced by the new one's."""
+    return {
+        **record,
+        "labels": labels_here(record.get("labels", {}), {}) | target.labels,
+        "ends": target.ends,
+        "owner": target.owner,
+        "former_addresses": placement.former if placement else {},
+    }

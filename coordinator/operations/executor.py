@@ -1,0 +1,250 @@
+"""Where a job's trees are: on this machine, or on nodes with agents.
+
+Takes and restores run the same way on both. A site supplies the links, and knows what differs: which records
+and locks guard the job, and how much can be said about a failure.
+"""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Protocol
+
+from cw_snapshot.coordinator.lead.reports import TakeReport
+from cw_snapshot.coordinator.open_repository import repository_name
+from cw_snapshot.coordinator.operations import connections
+from cw_snapshot.coordinator.operations.phase_driver import Conducted
+from cw_snapshot.coordinator.operations.placement import Placement
+from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.node_requests import Order
+from cw_snapshot.coordinator.protocol.transport import Facts, Links
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.operations.recording import Operation, operation
+from cw_snapshot.coordinator.records.owners import ROOT, owner_of
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.signals import interruptible
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.tcp import in_transit
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.interfaces import ChunkBroker
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.replication import Replication
+    from cw_snapshot.coordinator.node.operations.take_report import TreeReport
+
+
+class Progress(Protocol):
+    """Displays an operation's progress. Never called in the pause."""
+
+    def phase(self, name: str) -> None: ...
+    def bytes_done(self, done: int, total: int) -> None: ...
+
+
+class Quiet:
+    """Progress that nobody watches."""
+
+    def phase(self, name: str) -> None: ...
+    def bytes_done(self, done: int, total: int) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Landing:
+    """The placement and identity of a restored job."""
+
+    nodes: Sequence[str]
+    """The node of each tree."""
+    incarnation: int
+    placement: Placement | None = None
+    """None if the job keeps its addresses."""
+    gpu: bool = False
+    """Members may have to wait for each other's GPUs."""
+    confirm: Callable[[], None] = lambda: None
+    """Called before any file changes; raises if the job turns out to run elsewhere."""
+    outside: Sequence[Sequence[tuple[int, int]]] = ()
+    """On nodes: the ports of each tree's connections that lead out of the job."""
+
+
+class Site(ABC):
+    """One operation at a time runs within :meth:`session`."""
+
+    in_cluster: bool
+    nodes: list[str]
+    """For a take, the node of each tree; for a restore, those to choose from."""
+
+    def __init__(self, store: JobRecords, settings: Settings) -> None:
+        self.store = store
+        self.settings = settings
+        self.op: Operation | None = None
+        self.begun = 0.0
+        self._progress: Progress = Quiet()
+
+    @contextmanager
+    def session(self, kind: str, job: str, details: Facts | None, progress: Progress) -> Iterator[None]:
+        """Lock the job, record the operation as :attr:`op`, and turn the first signal into an error.
+
+        :param details: for the record; None for a plan, which is neither locked nor recorded.
+        """
+        self.op, self.begun, self._progress = None, time.monotonic(), progress
+        with ExitStack() as self._held:
+            if details is not None:
+                self._held.enter_context(self._lock(job))
+            self._held.enter_context(interruptible())
+            if details is not None:
+                known = {"repository": repository_name(self.settings), "settings": self.settings.to_json()}
+                known["owner"] = details.get("owner") or self._owner(job, details)
+                nodes = self.nodes if self.in_cluster else None
+                self.op = self._held.enter_context(
+                    operation(self.settings, kind, job, details | known, nodes=nodes)
+                )
+            yield
+
+    def _owner(self, job: str, details: Facts) -> str:
+        """The owner of a job that runs, who may see the operation's record."""
+        with suppress(CwError):
+            if self.in_cluster:
+                return owner_of(known) if (known := self.store.cluster.find(job)) else ROOT
+            record = self.store.find(job).record
+            if record.root_pid == details.get("root"):  # `take --pid` may use any name
+                return owner_of(record)
+        return ROOT
+
+    def fit_pause_limit(self, job: str, nodes: Sequence[str], root: int = 0, *, moving: bool = False) -> None:
+        """Without a `max_pause`, set one for this session: all trees wait for the one with the most sockets.
+
+        :param nodes: the node of each tree.
+        :param root: the pid of a job that has no record.
+        """
+        if self.settings.max_pause is None:
+            more = deadlines.pause_for_sockets(self._most_sockets(job, nodes, root), moving=moving)
+            self._held.callback(setattr, self, "settings", self.settings)
+            self.settings = replace(self.settings, max_pause=self.settings.pause_limit + more)
+
+    @abstractmethod
+    def _most_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
+        """The most that one tree holds. A tree that can't be counted has none; the operation reports why."""
+
+    def stage(self, name: str) -> None:
+        """Show and record the start of a stage."""
+        self._progress.phase(name)
+        if self.op:
+            self.op.phase(name)
+
+    @abstractmethod
+    def _lock(self, job: str) -> AbstractContextManager[None]:
+        """:raises BusyError: another operation holds the job."""
+
+    @abstractmethod
+    def link(
+        self,
+        nodes: Sequence[str],
+        orders: Sequence[Order],
+        repository: Repository | None,
+        broker: ChunkBroker,
+        *,
+        gpu: bool,
+    ) -> Links:
+        """Give each node the order of the same index. Only a take's plan needs no repository."""
+
+    def before(self, phase: Phase) -> None:  # noqa: B027
+        """Called before each phase, also in the pause."""
+
+    def bytes_done(self, member: str | None, done: int, total: int) -> None:
+        """Show and record a member's progress."""
+        self._progress.bytes_done(done, total)
+        if self.op:
+            self.op.progress(done, total, member)
+
+    # -- takes --------------------------------------------------------------------------
+
+    @abstractmethod
+    def check(self, request: TakeRequest) -> Facts:
+        """Raise if the request can't be served here. Returns details for the operation's record."""
+
+    @abstractmethod
+    def watch(self, request: TakeRequest) -> Callable[[], bool]:
+        """A cheap test of whether all of the job still runs."""
+
+    @abstractmethod
+    def expected_durable(self, request: TakeRequest) -> float | None:
+        """Seconds until a snapshot would be durable, if known. Leaves signal handlers alone."""
+
+    def replication(self, repository: Repository) -> Replication | None:
+        """The caches' part in this session's take, if any of its nodes has one."""
+        return None
+
+    def check_connections(self, dumps: Mapping[str, Facts], *, force: bool) -> list[str]:
+        """Before SHADOW: judge the connection ends that the members' dumps have left out.
+
+        :returns: what `force` has let pass.
+        :raises ConnectionInTransitError: the snapshot may lack what a process of the job has sent.
+        """
+        ends = connections.reported(dumps.values())
+        if not ends:
+            return []
+        addresses = {address for facts in dumps.values() for address in facts.get("addresses", ())}
+        doubtful = connections.of_departed_clients(ends, addresses | self._node_addresses())
+        if doubtful and not force:
+            hint = "if those clients are not part of the job, --force leaves their connections out"
+            raise in_transit.ConnectionInTransitError(evidence=[*in_transit.described(doubtful), hint])
+        self._brief(connections.briefs(dumps))
+        return in_transit.described(doubtful)
+
+    def _node_addresses(self) -> set[str]:
+        return set()
+
+    def _brief(self, facts: Mapping[str, Facts]) -> None:  # noqa: B027
+        """Give members facts along with the next phase. A single one knows them already."""
+
+    def knows_nccl(self, job: str) -> bool:
+        """Whether all nodes can take communicators down. If not, they refuse jobs that have any."""
+        return True
+
+    @property
+    def tree_report(self) -> TreeReport | None:
+        """After :meth:`link`: the full account of the take, if its work runs in this process."""
+        return None
+
+    def findings(self, job: str, facts: Mapping[str, Facts]) -> dict[str, Facts]:
+        """The members' facts, without findings that hold only for a tree seen alone."""
+        return dict(facts)
+
+    @abstractmethod
+    def summary(self, report: TakeReport) -> tuple[int, Facts]:
+        """The job's incarnation and the summary for its commit (docs/internals/repository.md)."""
+
+    @abstractmethod
+    def raise_take_failure(self, done: Conducted, snapshot: str) -> None:
+        """If anything failed, raise the error whose exit code says what became of the job.
+
+        :param snapshot: the one that was committed, or empty.
+        """
+
+    def keep_down(self, job: str) -> None:
+        """After `take --stop`: record that no recovery may bring the job back."""
+        return
+
+    def end_silent(self, job: str, done: Conducted) -> list[str]:
+        """After `take --stop`: kill trees that did not confirm their end. Returns notes on those left."""
+        return []
+
+    # -- restores -----------------------------------------------------------------------
+
+    @abstractmethod
+    def accept(self, commit: Commit) -> None:
+        """Raise if this kind of site can't restore the snapshot."""
+
+    @abstractmethod
+    def landing(
+        self, request: RestoreRequest, commit: Commit, repository: Repository
+    ) -> AbstractContextManager[Landing]:
+        """Place the trees and reserve the job's next incarnation; an error within takes that back."""
+
+    @abstractmethod
+    def raise_restore_failure(self, job: str, done: Conducted, landing: Landing) -> None:
+        """If anything failed, kill what still runs and raise."""

@@ -1,0 +1,132 @@
+"""Combine the errors of a cluster's nodes into one for the user. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cw_snapshot.coordinator.node.operations.take_errors import SnapshotLostError, TakeAbortedError
+from cw_snapshot.coordinator.operations.phase_driver import Conducted
+from cw_snapshot.coordinator.protocol.barrier import Outcome, Phase
+from cw_snapshot.coordinator.signals import InterruptedBySignalError
+from cw_snapshot.errors import CwError, ExitCode
+
+CONSEQUENCES = ("page-link", "move-called-off", "node-gave-up")
+"""Codes of errors that follow from another member's."""
+
+
+class RestoreAbortedError(CwError):
+    """The restore was aborted, and the partly restored trees were killed on each node. Cause: {cause}
+
+    Fix: {fix}
+    """
+
+    code = "restore-aborted"
+    exit_code = ExitCode.ABORTED
+
+
+class RestoreUnsureError(CwError):
+    """The restore failed after the job was resumed, and its trees on {nodes} may run: those nodes are
+    unreachable. All other trees were killed. Cause: {cause}
+
+    Fix: bring these nodes back, then `cw-snapshot stop {job}`; or restore with --assume-dead NODE, if you
+    know that they are dead.
+    """
+
+    code = "restore-unsure"
+    exit_code = ExitCode.ABORTED
+
+    @property
+    def nodes(self) -> list[str]:
+        return str(self.fields["nodes"]).split(", ")
+
+
+class MoveAbortedError(CwError):
+    """The move was aborted, and the job keeps running where it was. Cause: {cause}
+
+    Fix: {fix}
+    """
+
+    code = "move-aborted"
+    exit_code = ExitCode.ABORTED
+
+
+def refuse_harm(done: Conducted, snapshot: str) -> None:
+    """Part of the job can be lost after the pause even though the snapshot is durable.
+
+    :raises CwError: a node reported such a loss.
+    """
+    if (harm := _harm(done)) is not None:
+        harm.evidence.append(f"the snapshot {snapshot} is durable")
+        raise harm
+
+
+def _harm(done: Conducted) -> CwError | None:
+    """The nodes' reports of lost parts of the job."""
+    harm = [error for error in done.errors.values() if error.exit_code is ExitCode.HARMED]
+    for other in harm[1:]:
+        harm[0].evidence += [other.message, *other.evidence]
+    return harm[0] if harm else None
+
+
+def of_take(done: Conducted) -> CwError:
+    """The error for a failed take. The worst error on any node determines the job's state."""
+    if (harm := _harm(done)) is not None:
+        return harm
+    barrier = done.barrier
+    evidence = barrier.why[1:]
+    evidence += [f"{node}: has not confirmed that it finished its part" for node in sorted(done.silent)]
+    worst = max(done.errors.values(), key=lambda error: error.exit_code, default=None)
+    if (
+        worst is not None
+        and barrier.phase in (Phase.PLAN, Phase.CUT, Phase.OPEN)
+        and worst.exit_code in (ExitCode.REFUSED, ExitCode.NOT_FOUND)
+    ):
+        return worst
+    for error in done.errors.values():
+        evidence += [line for line in error.evidence if line not in evidence]
+    cause = barrier.why[0] if barrier.why else "no reason is known"
+    fix = worst.fix if worst is not None and worst.fix else "take again."
+    kind = SnapshotLostError if barrier.outcome is Outcome.LOST else TakeAbortedError
+    return kind(cause=cause, fix=fix, evidence=evidence)
+
+
+def of_restore(job: str, done: Conducted, left: Mapping[str, str]) -> CwError:
+    """The error for a failed restore: a refusal unchanged, anything else by its effect on the restore.
+
+    :param left: nodes that may still run a part of it.
+    """
+    barrier = done.barrier
+    worst = max(done.errors.values(), key=lambda error: error.exit_code, default=None)
+    if worst is not None and barrier.phase is Phase.PLAN:
+        return worst
+    evidence = barrier.why[1:]
+    for error in done.errors.values():
+        evidence += [line for line in error.evidence if line not in evidence]
+    evidence += [f"{node}: has not confirmed that it killed its tree" for node in sorted(done.silent)]
+    cause = barrier.why[0] if barrier.why else "no reason is known"
+    if left:
+        evidence += [f"{node}: {why}" for node, why in left.items()]
+        return RestoreUnsureError(job=job, nodes=", ".join(left), cause=cause, evidence=evidence)
+    for error in done.errors.values():
+        if error.code == "container-too-small":
+            return error
+    fix = worst.fix if worst is not None and worst.fix else "restore again."
+    return RestoreAbortedError(cause=cause, fix=fix, evidence=evidence)
+
+
+def of_move(done: Conducted) -> Exception:
+    """The error for a move that is off: harm or a refusal unchanged, anything else as its cause."""
+    if (harm := _harm(done)) is not None:
+        return harm
+    if done.raised is not None and not isinstance(done.raised, InterruptedBySignalError):
+        return done.raised
+    # One member's failure breaks its partner's link, and that may be reported first.
+    errors = sorted(done.errors.values(), key=lambda error: error.code in CONSEQUENCES)
+    first = errors[0] if errors and errors[0].code != "move-called-off" and not done.raised else None
+    refused = (ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)
+    if first and first.exit_code in refused and done.barrier.phase in (Phase.PLAN, Phase.AHEAD, Phase.OPEN):
+        return first
+    evidence = list(dict.fromkeys(line for error in errors for line in error.evidence))
+    evidence += [f"{node}: has not confirmed that it finished its part" for node in sorted(done.silent)]
+    cause = first.message if first else done.barrier.why[0]
+    return MoveAbortedError(cause=cause, fix=(first and first.fix) or "migrate again.", evidence=evidence)

@@ -1,0 +1,315 @@
+"""The model of the policy file. docs/guides/policies.md explains each field."""
+
+from __future__ import annotations
+
+import re
+from datetime import timedelta
+from typing import Annotated, Any, Literal
+from zoneinfo import ZoneInfo
+
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    WithJsonSchema,
+    model_validator,
+)
+
+from cw_snapshot.coordinator.policy.schedule.cron import Cron
+from cw_snapshot.coordinator.settings import parse_age, parse_duration, parse_size
+
+_SECOND = timedelta(seconds=1)
+_HOUR = timedelta(hours=1)
+_MILLISECOND = timedelta(milliseconds=1)
+_LONGEST_MTBF = timedelta(days=365_000)
+
+
+def _duration_schema(example: str) -> WithJsonSchema:
+    return WithJsonSchema({"type": ["string", "number"], "examples": [example]})
+
+
+def _duration(value: Any) -> timedelta:
+    return parse_duration(value)
+
+
+def _interval(value: Any) -> timedelta:
+    return _not_below(_SECOND, value, parse_duration(value))
+
+
+def _pause(value: Any) -> timedelta:
+    return _not_below(_MILLISECOND, value, parse_duration(value))
+
+
+def _lease(value: Any) -> timedelta:
+    if not 2 * _SECOND <= (term := parse_duration(value)) <= _HOUR:
+        raise ValueError(f"{value!r} is not between 2s and 1h")
+    return term
+
+
+def _mtbf(value: Any) -> timedelta:
+    return _not_below(_SECOND, value, parse_duration(value, _LONGEST_MTBF))
+
+
+def _not_below(least: timedelta, value: Any, duration: timedelta) -> timedelta:
+    if duration < least:
+        raise ValueError(f"{value!r} is shorter than {'1 s' if least is _SECOND else '1 ms'}")
+    return duration
+
+
+def _version(value: Any) -> Any:
+    return int(value) if str(value).isdecimal() else value
+
+
+def _zone(value: Any) -> str:
+    try:
+        ZoneInfo(str(value))
+    except (KeyError, ValueError, OSError) as error:
+        raise ValueError(f"{value!r} is not a time zone such as UTC or Europe/Berlin") from error
+    return str(value)
+
+
+def _web_address(value: str) -> str:
+    if not re.match(r"https?://[^/\s]", value):
+        raise ValueError(
+            "is not an address such as https://host/path"
+        )  # omit the value: it may hold a secret
+    return value
+
+
+def _pod_owner(value: str) -> str:
+    if not re.fullmatch(r"[A-Z*?][^/]*/[^/]+", value):
+        raise ValueError(f"{value!r} is not KIND/NAME such as Job/llama or JobSet/*")
+    return value
+
+
+def _share(value: Any) -> float:
+    text = str(value)
+    try:
+        share = float(text.removesuffix("%")) / (100 if text.endswith("%") else 1)
+    except ValueError:
+        share = -1.0
+    if not 0 < share <= 1:
+        raise ValueError(f"{value!r} is not a share such as 5%")
+    return share
+
+
+Duration = Annotated[timedelta, BeforeValidator(_duration), _duration_schema("25m")]
+Age = Annotated[timedelta, BeforeValidator(parse_age), _duration_schema("36h")]
+Interval = Annotated[timedelta, BeforeValidator(_interval), _duration_schema("25m")]
+Command = str | list[str]
+"""A shell command line, or a program and its arguments."""
+PodOwner = Annotated[str, AfterValidator(_pod_owner)]
+Threshold = Annotated[int, Field(ge=1)]
+Sign = Literal["drain", "gpu", "nic", "slow", "command"]
+Count = Annotated[int, Field(ge=0, le=100_000)]
+
+
+class _Part(BaseModel):
+    model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True, ser_json_timedelta="float")
+
+
+class Store(_Part):
+    """Where snapshots go. Keys and passphrases come from settings, never from here."""
+
+    url: str
+
+
+class Selector(_Part):
+    """Selects the jobs that match all given fields. `*` matches any text and `?` any character."""
+
+    scheduler: Literal["local", "slurm", "kubernetes"] | None = None
+    """`local`: jobs started by `cw-snapshot run`, on one node or several. `slurm`: those of them that run
+    in a Slurm allocation. `kubernetes`: jobs in pods."""
+    job_id: str | list[str] | None = None
+    labels: dict[str, str] = Field(default_factory=dict)
+    namespace: str | list[str] | None = None
+    pod_labels: dict[str, str] = Field(default_factory=dict)
+    pod_owner: PodOwner | list[PodOwner] | None = None
+
+    @model_validator(mode="after")
+    def _something(self) -> Selector:
+        of_pods = self.namespace is not None or self.pod_labels or self.pod_owner is not None
+        if of_pods and self.scheduler != "kubernetes":
+            raise ValueError("namespace, pod_labels and pod_owner need `scheduler: kubernetes`")
+        if self.job_id is None and not self.labels and self.scheduler is None:
+            raise ValueError('name jobs by job_id, labels or scheduler; for all jobs, write `job_id: "*"`')
+        return self
+
+
+class Optimal(_Part):
+    """The interval that minimises the combined cost of pauses and lost work."""
+
+    mtbf_per_node: Annotated[timedelta, BeforeValidator(_mtbf), _duration_schema("50000h")]
+    """Mean time between failures of one node."""
+    least: Interval = Field(default=timedelta(minutes=10), alias="min")
+    most: Interval = Field(default=timedelta(hours=2), alias="max")
+
+    @model_validator(mode="after")
+    def _ordered(self) -> Optimal:
+        if self.least > self.most:
+            raise ValueError("min is longer than max")
+        return self
+
+
+class Schedule(_Part):
+    """When to run. Give exactly one of `every`, `cron` and `optimal`."""
+
+    every: Interval | None = None
+    cron: str | None = None
+    optimal: Optimal | None = None
+    start_after: Duration | None = None
+    jitter: Duration = timedelta()
+    timezone: Annotated[str, BeforeValidator(_zone)] = "UTC"
+
+    @model_validator(mode="after")
+    def _one(self) -> Schedule:
+        given = [self.every, self.cron, self.optimal]
+        if sum(value is not None for value in given) != 1:
+            raise ValueError("give exactly one of every, cron and optimal")
+        if self.cron is not None:
+            Cron(self.cron, self.timezone).after(0.0)
+        return self
+
+
+class Retention(_Part):
+    """Which snapshots to keep, in restic's terms. A snapshot stays if any rule keeps it. The newest good
+    one always stays."""
+
+    keep_last: Count = 0
+    keep_hourly: Count = 0
+    keep_daily: Count = 0
+    keep_weekly: Count = 0
+    keep_monthly: Count = 0
+    keep_yearly: Count = 0
+    keep_within: Age | None = None
+
+
+class Verify(_Part):
+    """Reading snapshots back."""
+
+    every: Interval
+    sample: Annotated[float, BeforeValidator(_share), WithJsonSchema({"type": ["string", "number"]})] = 1.0
+    """The share of the chunks to read. Each run picks different ones."""
+
+
+class Drill(_Part):
+    """Restoring snapshots in isolation."""
+
+    every: Interval
+    run_for: Duration = timedelta(seconds=10)
+
+
+class Hooks(_Part):
+    """Commands that get a JSON document on stdin."""
+
+    before: list[Command] = Field(default_factory=list)
+    """If one fails, the take does not run."""
+    after: list[Command] = Field(default_factory=list)
+    on_error: list[Command] = Field(default_factory=list)
+    deadline: Interval = timedelta(seconds=30)
+    """The time limit for each command."""
+
+
+class Notify(_Part):
+    """Where to report that a job's takes start failing or work again."""
+
+    webhook: Annotated[str, AfterValidator(_web_address)]
+    always: bool = False
+    """Also report each successful take."""
+
+
+class Recover(_Part):
+    """The details of `on_node_loss: recover`."""
+
+    tries: Annotated[int, Field(ge=1, le=1000)] = 3
+    reset_after: Interval = timedelta(minutes=10)
+    """A job that stays up this long gets all its tries back."""
+    lease: Annotated[timedelta, BeforeValidator(_lease), _duration_schema("30s")] | None = None
+    """Without one, only the scheduler can prove that a silent node is dead."""
+    files: Literal["refuse", "rewind", "keep"] | None = None
+    """As `recover --files`."""
+    failed_gpus: bool = False
+    """If the job fails, a node whose GPU has failed counts as lost. Needs `gpu` in `migrate.on`."""
+
+
+class Migrate(_Part):
+    """When a job leaves a node. docs/guides/failures.md explains the signs."""
+
+    on: list[Sign] = Field(min_length=1)
+    per_hour: Annotated[int, Field(ge=0, le=1000)] = 2
+    """The most attempts in any hour; 0 only reports."""
+    cool_down: Duration = timedelta(minutes=10)
+    drain_source: bool = False
+    every: Interval = timedelta(seconds=10)
+    window: Interval = timedelta(minutes=10)
+    """The time in which flaps and errors are counted."""
+    nics: Annotated[list[str], Field(min_length=1)] | None = None
+    nic_flaps: Threshold = 3
+    nic_errors: Threshold = 1000
+    gpu_ecc_errors: Threshold = 1000
+    gpu_temperature: Threshold | None = None
+    """°C; by default, where the GPU throttles itself."""
+    slow_for: Duration = timedelta(minutes=2)
+    command: Command | None = None
+    """Prints `NODE REASON` for each sick node."""
+
+    @model_validator(mode="after")
+    def _consistent(self) -> Migrate:
+        if ("command" in self.on) != bool(self.command):
+            raise ValueError("`on: [command]` and the field `command` need each other")
+        if not 2 * self.every <= self.window <= _HOUR:
+            raise ValueError("window must be at least twice `every`, and at most 1h")
+        return self
+
+
+class Choices(_Part):
+    """The fields of `defaults` and of each policy. A policy's field replaces the default entirely."""
+
+    schedule: Schedule | None = None
+    triggers: list[Literal["before_time_limit", "on_signal", "on_eviction", "on_drain"]] | None = None
+    grace: Interval | None = None
+    """How long before its time limit a job is taken, and how much time remains after a signal."""
+    after: Literal["resume", "stop"] | None = None
+    """What a job does after a scheduled take."""
+    after_notice: Literal["resume", "stop"] | None = None
+    """What a job does after a triggered take."""
+    concurrency: Literal["forbid", "queue"] | None = None
+    timeout: Interval | None = None
+    max_pause: Annotated[timedelta, BeforeValidator(_pause), _duration_schema("500ms")] | None = None
+    carry_size: Annotated[int, BeforeValidator(parse_size), _duration_schema("256M")] | None = None
+    """How much of the large files that a job writes is copied in the pause."""
+    gpu: bool | None = None
+    """The jobs may use GPUs, as with `take --gpu`."""
+    retention: Retention | None = None
+    verify: Verify | None = None
+    drill: Drill | None = None
+    hooks: Hooks | None = None
+    notify: Notify | None = None
+    paused: bool | None = None
+    on_node_loss: Literal["recover", "ignore"] | None = None
+    recover: Recover | None = None
+    migrate: Migrate | None = None
+    spares: list[Annotated[str, Field(pattern=r"^[^\s,]+$")]] | None = None
+    """The only nodes that recoveries and moves may go to. By default, the scheduler chooses."""
+
+
+class Policy(Choices):
+    """How some jobs are protected. A job belongs to the first policy that selects it."""
+
+    name: str = Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")
+    selector: Selector
+
+
+class PolicyDocument(_Part):
+    """A policy file."""
+
+    version: Annotated[Literal[1], BeforeValidator(_version)]
+    store: Store | None = None
+    parallel: Annotated[int, Field(ge=1, le=1000)] = 4
+    """The maximum number of concurrent takes."""
+    prune: bool = True
+    """Once a day, free what no snapshot needs any more, if a policy has retention."""
+    defaults: Choices = Field(default_factory=Choices)
+    policies: list[Policy] = Field(min_length=1)

@@ -1,0 +1,177 @@
+"""Reading a policy file and reporting every error with its line and field."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from difflib import get_close_matches
+from functools import cache
+from pathlib import Path
+
+import yaml
+from pydantic import ValidationError
+
+from cw_snapshot.coordinator.input_files import POLICY, first_mistakes
+from cw_snapshot.coordinator.policy.config.model import PolicyDocument
+from cw_snapshot.coordinator.strict_yaml import Place, YamlError, read_yaml
+from cw_snapshot.coordinator.trusted_paths import check_way
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign
+
+_OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
+
+
+class PolicyFileError(CwError):
+    """The policy file {path} can't be used.
+
+    Fix: correct the listed errors. docs/guides/policies.md explains each field, and editors that support JSON
+    Schema can check against docs/policy.schema.json.
+    """
+
+    code = "policy-file"
+    exit_code = ExitCode.USAGE
+
+
+class PolicyFileOpenError(CwError):
+    """Users other than root can write to the policy file {path}, whose hooks would run as root.
+
+    Fix: chown root {path}; chmod go-w {path}
+    """
+
+    code = "policy-file-open"
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+def read_policy(path: Path, *, obeyed: bool = False) -> PolicyDocument:
+    """Read and check a policy file.
+
+    :param obeyed: the policy will be executed.
+    :raises PolicyFileError: lists all errors.
+    :raises PolicyFileOpenError: other users could have written a policy that will be executed.
+    """
+    try:
+        if obeyed and is_foreign(check_way(path).stat()):  # before a stranger's FIFO can block us
+            raise PolicyFileOpenError(path=path)
+        with path.open("rb") as file:
+            status = os.fstat(file.fileno())
+            text = POLICY.checked(file.read(POLICY.largest + 1)).decode()
+    except (OSError, UnicodeDecodeError) as error:
+        why = error.strerror if isinstance(error, OSError) else "is not UTF-8 text"
+        raise PolicyFileError(path=path, evidence=[f"{path}: {why}"]) from error
+    if obeyed and (status.st_uid not in (0, os.getuid()) or status.st_mode & _OTHERS_WRITE):
+        raise PolicyFileOpenError(path=path)
+    return parse_policy(text, path)
+
+
+def parse_policy(text: str, path: Path) -> PolicyDocument:
+    """:raises PolicyFileError: lists all errors."""
+    try:
+        root, data = read_yaml(text)
+    except YamlError as error:
+        raise PolicyFileError(path=path, evidence=[_text(path, *told) for told in error.mistakes]) from error
+    try:
+        document = PolicyDocument.model_validate({} if data is None else data)
+    except ValidationError as error:
+        found = (_told(path, root, e["loc"], _message(e["msg"], e["type"], e["loc"])) for e in error.errors())
+        raise PolicyFileError(path=path, evidence=list(dict.fromkeys(first_mistakes(found)))) from error
+    if mistakes := first_mistakes(_told(path, root, *found) for found in _contradictions(document)):
+        raise PolicyFileError(path=path, evidence=mistakes)
+    return document
+
+
+def _contradictions(document: PolicyDocument) -> Iterator[tuple[Place, str]]:
+    """Find parts that are valid alone but not in combination."""
+    names: set[str] = set()
+    if document.defaults.recover and not any(c.on_node_loss for c in (document.defaults, *document.policies)):
+        yield ("defaults", "recover"), "does nothing without `on_node_loss: recover`"
+    for index, policy in enumerate(document.policies):
+        if policy.name in names:
+            yield ("policies", index, "name"), f"there is another policy {policy.name}"
+        names.add(policy.name)
+        schedule = policy.schedule or document.defaults.schedule
+        triggers = document.defaults.triggers if policy.triggers is None else policy.triggers
+        on_loss = policy.on_node_loss or document.defaults.on_node_loss
+        moves = policy.migrate or document.defaults.migrate
+        if schedule is None and not triggers and (on_loss == "recover" or not moves):
+            yield ("policies", index), "has neither a schedule nor triggers, and the defaults have none"
+        if on_loss is None and policy.recover:
+            yield ("policies", index, "recover"), "does nothing without `on_node_loss: recover`"
+        recover = policy.recover or document.defaults.recover
+        if on_loss == "recover" and recover and recover.failed_gpus and not (moves and "gpu" in moves.on):
+            yield ("policies", index, "recover"), "failed_gpus needs `migrate: {on: [gpu]}` to watch them"
+        if policy.spares and on_loss != "recover" and not moves:
+            yield ("policies", index, "spares"), "does nothing without `on_node_loss: recover` or `migrate`"
+        if policy.selector.scheduler == "kubernetes" and (policy.on_node_loss == "recover" or policy.migrate):
+            yield (
+                ("policies", index),
+                "Kubernetes replaces pods itself; use the triggers on_drain and on_eviction",
+            )
+
+
+_MESSAGES = {
+    "extra_forbidden": "there is no such field here",
+    "missing": "is missing",
+    "model_type": "must be a mapping: write {field: value, …}, or each on a line below it",
+    "list_type": "must be a list: write […]",
+    "too_short": "is empty",
+}
+"""Replacements for pydantic messages that are too technical, by error type."""
+
+
+def _message(text: str, kind: str, place: Place) -> str:
+    told = _MESSAGES.get(kind) or text.removeprefix("Value error, ")
+    if kind == "string_pattern_mismatch" and "spares" in place:
+        return "is not one node's name; write a list such as [node7, node8]"
+    if kind != "extra_forbidden":
+        return told
+    if tuple(place[-2:]) == ("migrate", "true"):
+        return f'{told}; a YAML 1.1 tool has turned `on` into `true`; write "on" in quotes'
+    if place[-1] in _words():
+        return f"{told}; check its indentation and brackets"
+    alike = get_close_matches(str(place[-1]), _words(), 1)
+    return f"{told}; is {alike[0]} meant?" if alike else told
+
+
+@cache
+def _words() -> set[str]:
+    """All field names of a policy file, at any depth."""
+    schema = PolicyDocument.model_json_schema()
+    return {word for part in (schema, *schema["$defs"].values()) for word in part.get("properties", ())}
+
+
+def _told(path: Path, root: yaml.Node | None, place: Place, what: str) -> str:
+    line, known = _find(root, place)
+    return _text(path, line, known, what)
+
+
+def _text(path: Path, line: int | None, place: Place, what: str) -> str:
+    field = ""
+    for part in place:
+        field += f"[{part}]" if isinstance(part, int) else f".{part}" if field else part
+    where = f"{path}:{line}" if line else str(path)
+    return f"{where}: {field}: {what}" if field else f"{where}: {what}"
+
+
+def _find(root: yaml.Node | None, place: Place) -> tuple[int, list[int | str]]:
+    """The line of a field, or of its parent if it is missing, and the part of its path that a reader would
+    recognise. pydantic's path also names the alternatives it tried."""
+    if root is None:
+        return 1, [*place]
+    node, line, known = root, root.start_mark.line + 1, list[int | str]()
+    for part in place:
+        following: yaml.Node | None = None
+        if isinstance(node, yaml.MappingNode):
+            for key, value in node.value:
+                if key.value == str(part):
+                    line, following = key.start_mark.line + 1, value
+            if following is None:
+                return line, [*known, part]
+        elif isinstance(node, yaml.SequenceNode) and isinstance(part, int) and part < len(node.value):
+            following = node.value[part]
+            line = following.start_mark.line + 1
+        else:
+            return line, known
+        node = following
+        known.append(part)
+    return line, known

@@ -1,0 +1,266 @@
+"""What a policy file says about each job. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from fnmatch import fnmatchcase
+from typing import Any, TypeVar
+from zoneinfo import ZoneInfo
+
+from cw_snapshot.coordinator import slurm_allocation
+from cw_snapshot.coordinator.kubernetes.pods import Pod
+from cw_snapshot.coordinator.policy.config.model import (
+    Choices,
+    Drill,
+    Hooks,
+    Migrate,
+    Notify,
+    PolicyDocument,
+    Recover,
+    Retention,
+    Schedule,
+    Selector,
+    Verify,
+)
+from cw_snapshot.coordinator.policy.schedule.cron import Cron
+from cw_snapshot.coordinator.policy.schedule.due import Timing
+from cw_snapshot.coordinator.policy.schedule.interval import Choice, choose
+from cw_snapshot.storage.catalog.retention import RetentionPolicy
+
+T = TypeVar("T")
+
+_TIMEOUT = timedelta(hours=6)
+"""Generous: a large first snapshot over a slow link takes hours and must not keep restarting."""
+_GRACE = timedelta(minutes=5)
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A running job."""
+
+    id: str
+    incarnation: int
+    begun: float
+    """Ticks."""
+    labels: Mapping[str, str] = field(default_factory=dict)
+    nodes: int = 1
+    limit: float | None = None
+    """When its allocation ends, on the wall clock."""
+    namespace: str = ""
+    """Of its pods; empty outside Kubernetes."""
+    hosts: tuple[str, ...] = ()
+    """The nodes of a job of several trees."""
+    pod: Pod | None = None
+    """Its first pod, once the API server has described it."""
+    notices: frozenset[str] = frozenset()
+    """The triggers whose condition holds now."""
+    from_caches: bool = False
+    """It was restored from a snapshot that is not durable, so its start is no safe point."""
+    owner: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Rules:
+    """How a job is protected: its policy, with the defaults where it says nothing."""
+
+    policy: str
+    schedule: Schedule | None
+    before_limit: float | None
+    """Seconds."""
+    on_notice: bool
+    grace: timedelta
+    stop: bool
+    stop_on_notice: bool
+    queue: bool
+    timeout: timedelta
+    max_pause: timedelta | None
+    carry_size: int | None
+    """For both, None uses the settings."""
+    gpu: bool
+    retention: Retention | None
+    zone: str
+    """The time zone in which its days start."""
+    verify: Verify | None
+    drill: Drill | None
+    hooks: Hooks
+    notify: Notify | None
+    paused: bool
+    pod_triggers: frozenset[str] = frozenset()
+    recover: Recover | None = None
+    """None unless `on_node_loss` is `recover`."""
+    migrate: Migrate | None = None
+    spares: tuple[str, ...] = ()
+
+    @property
+    def heals(self) -> bool:
+        return bool(self.recover or self.migrate) and not self.paused
+
+
+@dataclass(frozen=True, slots=True)
+class Measured:
+    """Measurements from a job's earlier takes."""
+
+    pause: float | None = None
+    durable: float = 0.0
+
+
+def rules_of(document: PolicyDocument) -> dict[str, Rules]:
+    """The rules of each policy, in the order of the file."""
+    return {policy.name: _rules(policy.name, policy, document.defaults) for policy in document.policies}
+
+
+def _first(default: T, *given: T | None) -> T:
+    return next((value for value in given if value is not None), default)
+
+
+def _rules(name: str, own: Choices, shared: Choices) -> Rules:
+    triggers = _first([], own.triggers, shared.triggers)
+    grace = _first(_GRACE, own.grace, shared.grace)
+    schedule = own.schedule or shared.schedule
+    recovers = (own.on_node_loss or shared.on_node_loss) == "recover"
+    return Rules(
+        policy=name,
+        schedule=schedule,
+        before_limit=grace.total_seconds() if "before_time_limit" in triggers else None,
+        on_notice="on_signal" in triggers,
+        grace=grace,
+        stop=_first("resume", own.after, shared.after) == "stop",
+        stop_on_notice=_first("resume", own.after_notice, shared.after_notice) == "stop",
+        queue=_first("forbid", own.concurrency, shared.concurrency) == "queue",
+        timeout=_first(_TIMEOUT, own.timeout, shared.timeout),
+        max_pause=own.max_pause or shared.max_pause,
+        carry_size=shared.carry_size if own.carry_size is None else own.carry_size,
+        gpu=_first(False, own.gpu, shared.gpu),
+        retention=own.retention or shared.retention,
+        zone=schedule.timezone if schedule else "UTC",
+        verify=own.verify or shared.verify,
+        drill=own.drill or shared.drill,
+        hooks=_first(Hooks(), own.hooks, shared.hooks),
+        notify=own.notify or shared.notify,
+        paused=_first(False, own.paused, shared.paused),
+        pod_triggers=frozenset({"on_eviction", "on_drain"}.intersection(triggers)),
+        recover=_first(Recover(), own.recover, shared.recover) if recovers else None,
+        migrate=own.migrate or shared.migrate,
+        spares=tuple(_first([], own.spares, shared.spares)),
+    )
+
+
+def retention_policy(given: Retention | None, zone: str) -> RetentionPolicy:
+    """The rules of a retention section; with no rules, everything stays."""
+    if given is None:
+        return RetentionPolicy()
+    return RetentionPolicy(
+        last=given.keep_last,
+        hourly=given.keep_hourly,
+        daily=given.keep_daily,
+        weekly=given.keep_weekly,
+        monthly=given.keep_monthly,
+        yearly=given.keep_yearly,
+        within=given.keep_within,
+        zone=ZoneInfo(zone),
+    )
+
+
+def _any_matches(patterns: str | list[str] | None, *names: str) -> bool:
+    if patterns is None:
+        return True
+    listed = [patterns] if isinstance(patterns, str) else patterns
+    return any(fnmatchcase(name, pattern) for pattern in listed for name in names)
+
+
+def _all_match(patterns: Mapping[str, str], labels: Mapping[str, str]) -> bool:
+    return all(key in labels and fnmatchcase(labels[key], pattern) for key, pattern in patterns.items())
+
+
+def selects(selector: Selector, job: Job) -> bool | None:
+    """Whether a job matches every field of a selector; None if that depends on a pod that we don't know."""
+    scheduled = {
+        None: True,
+        "local": not job.namespace,
+        "slurm": slurm_allocation.JOB in job.labels,
+        "kubernetes": bool(job.namespace),
+    }
+    if not (
+        scheduled[selector.scheduler]
+        and _any_matches(selector.job_id, job.id)
+        and _any_matches(selector.namespace, job.namespace)
+        and _all_match(selector.labels, job.labels)
+    ):
+        return False
+    if (pod := job.pod) is None:
+        return None if selector.pod_labels or selector.pod_owner is not None else True
+    return _all_match(selector.pod_labels, pod.labels) and _any_matches(selector.pod_owner, *pod.owners)
+
+
+def assign(document: PolicyDocument, jobs: Iterable[Job]) -> dict[str, Rules]:
+    """The rules for each selected job, from the first policy in the file that selects it.
+
+    A job gets none while that is uncertain: a later policy's retention could delete its snapshots.
+    """
+    rules = rules_of(document)
+    found = {}
+    for job in jobs:
+        for policy in document.policies:
+            selected = selects(policy.selector, job)
+            if selected:
+                found[job.id] = rules[policy.name]
+            if selected is not False:
+                break
+    return found
+
+
+def interval(rules: Rules, job: Job, measured: Measured) -> Choice | None:
+    """The interval that `optimal` chooses for a job; None where the policy names times."""
+    if rules.schedule is None or rules.schedule.optimal is None:
+        return None
+    wanted = rules.schedule.optimal
+    return choose(
+        pause=measured.pause,
+        durable=measured.durable,
+        mtbf_per_node=wanted.mtbf_per_node.total_seconds(),
+        nodes=job.nodes,
+        least=wanted.least.total_seconds(),
+        most=wanted.most.total_seconds(),
+    )
+
+
+def timing(rules: Rules, job: Job, measured: Measured) -> Timing:
+    """When a job is taken."""
+    if rules.paused:
+        return Timing()
+    schedule, chosen = rules.schedule, interval(rules, job, measured)
+    triggered = Timing(
+        before_limit=rules.before_limit, on_notice=rules.on_notice, on_pod_notice=bool(rules.pod_triggers)
+    )
+    if schedule is None:
+        return triggered
+    every = schedule.every.total_seconds() if schedule.every else chosen.seconds if chosen else None
+    return replace(
+        triggered,
+        every=every,
+        cron=Cron(schedule.cron, schedule.timezone) if schedule.cron else None,
+        start_after=None if schedule.start_after is None else schedule.start_after.total_seconds(),
+        jitter=schedule.jitter.total_seconds(),
+        queue=rules.queue,
+    )
+
+
+def grace_of(rules: Rules, job: Job) -> float:
+    """Seconds for which a triggered take is tried again. An evicted pod's time ends with the pod."""
+    return math.inf if "on_eviction" in job.notices & rules.pod_triggers else rules.grace.total_seconds()
+
+
+def shown_schedule(rules: Rules, when: Timing) -> dict[str, Any]:
+    """The value of `Story.schedule`."""
+    if rules.paused or rules.schedule is None:
+        return {}
+    return {
+        "every": when.every,
+        "cron": rules.schedule.cron,
+        "timezone": rules.schedule.timezone,
+        "start_after": when.start_after or 0.0,
+        "jitter": when.jitter,
+    }

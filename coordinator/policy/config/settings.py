@@ -1,0 +1,24 @@
+"""The settings that a policy runs with."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from cw_snapshot.coordinator.policy.config.model import PolicyDocument
+from cw_snapshot.coordinator.settings import Settings, repository_address
+from cw_snapshot.errors import UsageError
+
+
+def settings_of(document: PolicyDocument, settings: Settings) -> Settings:
+    """The usual settings, with the store that the policy file names.
+
+    :raises UsageError: none is named anywhere.
+    """
+    if document.store is not None:
+        settings = replace(settings, repository=repository_address(document.store.url))
+    if settings.repository is None:
+        raise UsageError(
+            what="no repository was named: write `store: {url: …}` into the policy file, or see "
+            "docs/reference/settings.md"
+        )
+    return settings

@@ -1,0 +1,52 @@
+"""When checkpoints that a job writes itself would cost less than snapshots. Pure.
+
+They hold only weights and optimizer state, but we assume that the job waits until they are written. Neither
+side is charged for restarting.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from cw_snapshot.coordinator.policy.config.model import Optimal
+from cw_snapshot.coordinator.policy.schedule.interval import best, cost
+
+FORMULA = "pause / interval + (interval / 2 + durable) / mtbf"
+_HALVINGS = 60
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """The numbers of one job, and the checkpoint that would cost as much as its snapshots."""
+
+    pause_seconds: float
+    interval_seconds: float
+    durable_seconds: float
+    mtbf_seconds: float
+    seen_bytes: int
+    cost: float
+    """The share of the job's time that snapshots and failures take."""
+    break_even_seconds: float
+    break_even_bytes: int | None
+    """What is written in that time, at the rate at which snapshots are stored; None if that is unknown."""
+
+
+def compare(
+    wanted: Optimal, *, pause: float, interval: float, durable: float, mtbf: float, seen_bytes: int
+) -> Comparison:
+    """Times are in seconds. The checkpoints get their own best interval within the bounds of `wanted`."""
+    ours = _share(pause, interval, durable, mtbf)
+    least, most = wanted.least.total_seconds(), wanted.most.total_seconds()
+    cheaper, dearer = 0.0, ours * most
+    for _ in range(_HALVINGS):
+        own = (cheaper + dearer) / 2
+        if _share(own, min(max(best(own, mtbf), least), most), own, mtbf) < ours:
+            cheaper = own
+        else:
+            dearer = own
+    size = round(cheaper * seen_bytes / (durable - pause)) if seen_bytes and durable > pause else None
+    return Comparison(pause, interval, durable, mtbf, seen_bytes, ours, cheaper, size)
+
+
+def _share(pause: float, interval: float, durable: float, mtbf: float) -> float:
+    return sum(cost(interval, pause, mtbf)) + durable / mtbf

@@ -1,0 +1,58 @@
+"""The trade-off of interval, pause and lost work as a picture; matplotlib comes with the extra `plot`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from cw_snapshot.coordinator.policy.schedule.interval import best, cost
+from cw_snapshot.coordinator.trusted_paths import refuse_foreign_links
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+
+_POINTS = 60
+_SHORTEST, _LONGEST = 60.0, 24 * 3600.0
+
+
+class NoMatplotlibError(CwError):
+    """A plot needs matplotlib, which is not installed.
+
+    Fix: pip install 'cw-snapshot[plot]'; `policy explain` prints the same numbers as a table.
+    """
+
+    code = "no-matplotlib"
+    exit_code = ExitCode.USAGE
+
+
+def plot(target: Path, jobs: dict[str, tuple[float, float]]) -> None:
+    """Plot the fraction of time that each job loses against the snapshot interval.
+
+    :param target: its suffix selects the format: png, svg, pdf.
+    :param jobs: pause and mean time between failures of each, in seconds.
+    :raises NoMatplotlibError: matplotlib is not installed.
+    """
+    try:
+        from matplotlib import rcParams
+        from matplotlib.figure import Figure
+    except ImportError as error:
+        raise NoMatplotlibError() from error
+    rcParams["svg.fonttype"] = "none"  # text as text, not as curves
+    figure = Figure(figsize=(8, 5), layout="constrained")
+    axes = figure.add_subplot()
+    ratio = (_LONGEST / _SHORTEST) ** (1 / (_POINTS - 1))
+    intervals = [_SHORTEST * ratio**step for step in range(_POINTS)]
+    for job, (pause, mtbf) in jobs.items():
+        drawn = axes.plot(
+            [seconds / 60 for seconds in intervals],
+            [100 * sum(cost(seconds, pause, mtbf)) for seconds in intervals],
+            label=f"{job}: pause {pause:.3g} s, a failure in {mtbf / 3600:.0f} h",
+        )
+        ideal = best(pause, mtbf)
+        axes.axvline(ideal / 60, color=drawn[0].get_color(), linestyle=":")
+    axes.set(xscale="log", yscale="log", xlabel="minutes between two snapshots")
+    axes.set_ylabel("% of the time lost to pauses and to repeated work")
+    axes.legend()
+    axes.grid(visible=True, which="both", alpha=0.3)
+    refuse_foreign_links(target)
+    try:
+        figure.savefig(target)
+    except (OSError, ValueError) as error:
+        raise UsageError(what=f"{target} can't be written: {error}") from error

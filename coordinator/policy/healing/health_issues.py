@@ -1,0 +1,203 @@
+"""What a node's readings say about its health. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+
+from pydantic import BaseModel
+
+from cw_snapshot.coordinator.policy.config.model import Migrate, Sign
+
+# From NVIDIA's Xid catalog of 2025-10. Most other codes, such as 13, 31 and 43, are the application's faults.
+_WARNING_XIDS = {63: "a memory row is to be remapped", 92: "many single-bit errors"}
+_RESET_XIDS = {64: "a row remap failed", 156: "a resource is to be retired"}
+"""The GPU needs a reset, but may work until then."""
+_NVLINK_XIDS = dict.fromkeys(range(144, 150), "NVLink 5 error")
+"""Harmless or fatal, by details that NVML's event lacks. For the fatal ones the driver asks for a reset."""
+_FATAL_XIDS = {
+    46: "stopped processing",
+    48: "double-bit ECC error",
+    62: "micro-controller halt",
+    74: "NVLink error",
+    79: "fell off the bus",
+    94: "contained memory error",
+    95: "uncontained memory error",
+    109: "context switch timeout",
+    110: "security fault",
+    119: "GSP timeout",
+    120: "GSP error",
+    136: "NVLink training failed",
+    140: "unrecovered ECC error",
+    143: "initialization error",
+    150: "fatal NVLink 5 error",
+    155: "NVLink error raised by software",
+    158: "fatal timeout",
+}
+_ACTIONS = {
+    1: "a GPU reset",
+    2: "a reboot",
+    3: "an end to peer-to-peer traffic",
+    4: "a drain and reset",
+    6: "a bus reset",
+    7: "a system reboot",
+}
+"""nvmlDeviceGpuRecoveryAction_t. 5 concerns a whole IMEX domain, not this node."""
+_END_PEER_TRAFFIC = 3
+"""The only one of them that is no reset or reboot."""
+_LASTING = 30.0
+"""Seconds after which a missing carrier or a silent driver is no hiccup."""
+_SLOW_VERDICTS = 3
+_BOM = "\ufeff"
+
+
+class Nic(BaseModel):
+    name: str
+    flaps: int = 0
+    errors: int = 0
+    """Both within the window."""
+    down_for: float | None = None
+
+
+class Gpu(BaseModel):
+    index: int
+    lost: bool = False
+    remap_pending: bool = False
+    remap_failed: bool = False
+    ecc_errors: int = 0
+    """Corrected ones, within the window."""
+    temperature: int = 0
+    """°C; the lowest of the last three readings."""
+    no_temperature: bool = False
+    slowdown: int = 0
+    """The temperature at which it throttles itself; 0 if unknown."""
+    action: int = 0
+    xids: list[int] = []
+    """Of the last hour."""
+
+
+class Readings(BaseModel):
+    """An agent's answer. Durations are in seconds."""
+
+    nics: list[Nic] = []
+    gpus: list[Gpu] = []
+    driver_silent_for: float = 0.0
+    problems: list[str] = []
+    complete: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Symptom:
+    node: str
+    sign: Sign
+    evidence: str
+    fatal: bool = False
+    """A GPU's state is gone or out of reach: too late to move."""
+
+    def __str__(self) -> str:
+        return f"{self.node} ({self.sign}): {self.evidence}"
+
+
+def of_readings(
+    node: str, readings: Readings, rules: Migrate, *, spare: bool = False, failed: bool = False
+) -> Iterator[Symptom]:
+    """:param spare: a spare must have its carriers now, and not only most of the time.
+    :param failed: the job has failed, so a GPU that needs a reset counts as the cause.
+    """
+    window = f"{rules.window.total_seconds() / 60:g} min"
+    for nic in readings.nics:
+        if not _watched(nic.name, rules):
+            continue
+        if nic.flaps >= rules.nic_flaps:
+            yield Symptom(node, "nic", f"{nic.name} lost its carrier {nic.flaps} times within {window}")
+        if nic.errors >= rules.nic_errors:
+            yield Symptom(node, "nic", f"{nic.name} had {nic.errors} errors within {window}")
+        if nic.down_for is not None and (spare or nic.down_for >= _LASTING):
+            yield Symptom(node, "nic", f"{nic.name} has had no carrier for {nic.down_for:.0f} s")
+    if readings.driver_silent_for >= _LASTING:
+        yield Symptom(node, "gpu", f"NVML has hung for {readings.driver_silent_for:.0f} s", fatal=True)
+    for gpu in readings.gpus:
+        for what, fatal in _of_gpu(gpu, rules, window, failed):
+            yield Symptom(node, "gpu", f"GPU {gpu.index}: {what}", fatal)
+
+
+def unchecked(readings: Readings, rules: Migrate) -> Iterator[str]:
+    """A warning for each check that the node's driver gives no numbers for."""
+    gpus = [gpu for gpu in readings.gpus if not gpu.lost]
+    if blind := [str(gpu.index) for gpu in gpus if gpu.no_temperature]:
+        yield f"the heat of GPU {', '.join(blind)} is not checked: NVML gives no temperature"
+    blind = [str(gpu.index) for gpu in gpus if not (gpu.no_temperature or gpu.slowdown)]
+    if blind and not rules.gpu_temperature:
+        yield f"the heat of GPU {', '.join(blind)} is not checked: NVML gives no limit; set `gpu_temperature`"
+
+
+def _watched(name: str, rules: Migrate) -> bool:
+    if rules.nics is None:
+        return not name.startswith("mgmt")
+    return any(fnmatchcase(name, pattern) for pattern in rules.nics)
+
+
+def _of_gpu(gpu: Gpu, rules: Migrate, window: str, failed: bool) -> Iterator[tuple[str, bool]]:
+    if gpu.lost:
+        yield "the driver has lost it", True
+    for xid in gpu.xids:
+        if meaning := _FATAL_XIDS.get(xid) or _WARNING_XIDS.get(xid):
+            yield f"Xid {xid}, {meaning}", xid in _FATAL_XIDS
+        elif xid in _RESET_XIDS:
+            yield f"Xid {xid}, {_RESET_XIDS[xid]}", failed
+        elif xid in _NVLINK_XIDS and (failed or gpu.action in _ACTIONS):
+            yield f"Xid {xid}, {_NVLINK_XIDS[xid]}", failed
+    if gpu.remap_pending or gpu.remap_failed:
+        yield f"a row remap {'has failed' if gpu.remap_failed else 'is pending'}", False
+    if gpu.ecc_errors >= rules.gpu_ecc_errors:
+        yield f"{gpu.ecc_errors} corrected ECC errors within {window}", False
+    if 0 < (limit := rules.gpu_temperature or gpu.slowdown) <= gpu.temperature:
+        yield f"{gpu.temperature} °C, the limit is {limit} °C", False
+    if gpu.action in _ACTIONS:
+        yield f"the driver asks for {_ACTIONS[gpu.action]}", failed and gpu.action != _END_PEER_TRAFFIC
+
+
+def of_command(printed: str, nodes: Collection[str]) -> Iterator[Symptom]:
+    """Read lines of `NODE [REASON]`. Other lines are ignored: one list may serve several clusters."""
+    for line in printed.replace(_BOM, "").splitlines():
+        node, *words = line.split() or [""]
+        if node in nodes:
+            reason = "".join(filter(str.isprintable, " ".join(words)))[:200]
+            yield Symptom(node, "command", reason or "the health command names it")
+
+
+def near_misses(printed: str, nodes: Collection[str]) -> Iterator[str]:
+    """A warning for each node that a line almost names. We don't guess: `n1: ok` may mean the opposite."""
+    by_stem, found = {_stem(node): node for node in nodes}, dict[str, str]()
+    for line in printed.replace(_BOM, "").splitlines():
+        word, *_ = line.split() or ["#"]
+        if word not in nodes and not word.startswith("#") and (node := by_stem.get(_stem(word))):
+            found.setdefault(node, word[:80])
+    for node, word in found.items():
+        yield f"the health command's {word!r} does not name {node}; print `{node} REASON`"
+
+
+def _stem(word: str) -> str:
+    """Without case, quotes, domain, punctuation and the zero bytes of UTF-16."""
+    found = re.search(r"[\w-]+", word.replace("\0", ""))
+    return found[0].casefold() if found else word
+
+
+@dataclass(frozen=True, slots=True)
+class Streak:
+    """The verdicts in a row that named one node as slow. Times are ticks."""
+
+    node: str | None = None
+    first: float = 0.0
+    last: float = 0.0
+    count: int = 0
+
+    def after(self, node: str | None, now: float) -> Streak:
+        if node != self.node:
+            return Streak(node, now, now, 1)
+        return Streak(node, self.first, now, self.count + 1)
+
+    def lasts(self, rules: Migrate) -> bool:
+        return self.count >= _SLOW_VERDICTS and self.last - self.first >= rules.slow_for.total_seconds()

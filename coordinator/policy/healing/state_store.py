@@ -1,0 +1,44 @@
+"""The charts of jobs in the state directory. Format: docs/internals/policy.md."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from cw_snapshot.coordinator.policy.healing.decisions import Chart
+from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.state import StateDamagedError, make_private, read_json, write_json
+
+SCHEMA = "cw-snapshot/policy-healing/1"
+
+
+class Charts:
+    """:param boot: the boot id. Only across boots does the wall clock count."""
+
+    def __init__(self, state_dir: Path, boot: str) -> None:
+        self._folder = state_dir / "policy" / "healing"
+        self._boot = boot
+
+    def names(self) -> list[str]:
+        return sorted(path.stem for path in self._folder.glob("*.json"))
+
+    def of(self, job: str, now: Now) -> Chart:
+        """:raises StateDamagedError: the document is unreadable."""
+        path = self._folder / f"{job}.json"
+        if (document := read_json(path)) is None:
+            return Chart()
+        try:
+            if document["schema"] != SCHEMA:
+                raise ValueError(f"its schema is {document['schema']}")
+            chart = TypeAdapter(Chart).validate_python(document["chart"])
+            if document["boot"] == self._boot:
+                return chart
+            return chart.shifted(min(now.ticks, now.ticks_at(document["wall"])) - document["ticks"])
+        except (KeyError, TypeError, ValueError) as error:
+            raise StateDamagedError(path=path, why=str(error)) from error
+
+    def save(self, job: str, chart: Chart, now: Now) -> None:
+        document = {"schema": SCHEMA, "boot": self._boot, **now._asdict(), "chart": asdict(chart)}
+        write_json(make_private(self._folder) / f"{job}.json", document)

@@ -1,0 +1,37 @@
+"""Keeping one job's bad data from the others. Records come from users' input and from earlier releases."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from cw_snapshot.coordinator import slurm_allocation
+from cw_snapshot.coordinator.policy.config.rules import Job
+from cw_snapshot.coordinator.records.jobs.local import check_identity
+from cw_snapshot.errors import CwError
+
+_LONGEST = 300
+"""Characters of an error in the log; it may quote the bad value."""
+
+
+@contextmanager
+def failing_alone(job: str, tell: Callable[[str], None]) -> Iterator[None]:
+    """Report any error as this job's, and continue after the block."""
+    try:
+        yield
+    except Exception as error:
+        why = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
+        tell(f"job {job}: {why[:_LONGEST]}")
+
+
+def checked(job: Job) -> Job:
+    """A job that rules and timetables can work with. Odd labels and time limits don't cost it its protection.
+
+    :raises BadIdentityError, TypeError: its record is damaged.
+    """
+    check_identity("job id", job.id)
+    if not (isinstance(job.incarnation, int) and all(isinstance(host, str) for host in job.hosts)):
+        raise TypeError("its record has a wrong incarnation or node")
+    labels = {key: value for key, value in job.labels.items() if isinstance(value, str)}
+    return replace(job, labels=labels, limit=slurm_allocation.plausible_end(job.limit))

@@ -1,0 +1,91 @@
+"""Adds what Kubernetes knows to the jobs that run in pods."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from cw_snapshot.coordinator.kubernetes.api import Api
+from cw_snapshot.coordinator.kubernetes.pods import CORDON, Pod, drains_of
+from cw_snapshot.coordinator.policy.config.rules import Job
+from cw_snapshot.errors import CwError
+
+_POD = "kubernetes.pod"
+"""The label that names a job's pod; of several, the first."""
+_NODES_A_LOOK = 32
+"""The server can't select nodes by taint, and the list of a large cluster has tens of megabytes. So the
+jobs' nodes are read one by one, in turns."""
+
+
+class PodFacts:
+    """Asks the API server. Its last answers apply while it is away, so that jobs stay protected."""
+
+    def __init__(self, api: Callable[[], Api] = Api.of_pod) -> None:
+        self._api = api
+        self._pods: dict[str, Pod | None] = {}
+        """By path in the API."""
+        self._cordoned: set[str] = set()
+        self._drains: dict[str, frozenset[str]] = {}
+        """By node, the one that was read longest ago first."""
+
+    def add_to(self, jobs: Sequence[Job], tell: Callable[[str], None]) -> list[Job]:
+        """The jobs with `pod` and `notices`. Asks nothing if none runs in a pod."""
+        self._pods = {path: self._pods.get(path) for path in map(_path, jobs) if path}
+        if self._pods:
+            try:
+                self._ask(api := self._api(), tell)
+                self._read_taints(api, {node for job in jobs for node in self._nodes(job)})
+            except CwError as error:
+                tell(str(error))
+        return [self._described(job) for job in jobs]
+
+    def _ask(self, api: Api, tell: Callable[[str], None]) -> None:
+        failed = []
+        for path, known in self._pods.items():
+            # After `kubectl delete --force` a pod is gone before its processes are.
+            gone = replace(known, deleted=True) if known else None
+            try:
+                self._pods[path] = api.get(path, Pod.from_json) or gone
+            except CwError as error:
+                if isinstance(error.__cause__, OSError):  # the server is away, for the other pods too
+                    raise
+                failed.append(error)
+        cordoned = api.get(
+            "/api/v1/nodes",
+            lambda nodes: {node["metadata"]["name"] for node in nodes["items"]},
+            fieldSelector="spec.unschedulable=true",
+        )
+        self._cordoned = cordoned or set()
+        if failed:
+            tell(str(failed[0]))
+
+    def _read_taints(self, api: Api, nodes: set[str]) -> None:
+        known = {node: drains for node, drains in self._drains.items() if node in nodes}
+        self._drains = dict.fromkeys(sorted(nodes - known.keys()), frozenset[str]()) | known
+        for node in list(self._drains)[:_NODES_A_LOOK]:
+            drains = api.get(f"/api/v1/nodes/{node}", drains_of)
+            del self._drains[node]
+            self._drains[node] = drains or frozenset()
+
+    def _nodes(self, job: Job) -> set[str]:
+        pod = self._pods.get(_path(job))
+        return {pod.node, *job.hosts} - {""} if pod else set()
+
+    def _described(self, job: Job) -> Job:
+        pod = self._pods.get(_path(job))
+        if pod is None:
+            return job
+        notices = {"on_eviction"} if pod.deleted else set()
+        nodes = self._nodes(job)
+        drains = {taint for node in nodes for taint in self._drains.get(node, ())}
+        if self._cordoned & nodes:
+            drains.add(CORDON)
+        # The successor of a tolerant pod may land on the same node, and would be stopped again and again.
+        if drains - pod.tolerated:
+            notices.add("on_drain")
+        return replace(job, pod=pod, notices=frozenset(notices))
+
+
+def _path(job: Job) -> str:
+    name = job.labels.get(_POD)
+    return f"/api/v1/namespaces/{job.namespace}/pods/{name}" if job.namespace and name else ""

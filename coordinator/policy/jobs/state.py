@@ -1,0 +1,214 @@
+"""What the runner remembers of each job: one small document, replaced whenever a run begins or ends.
+
+Format: docs/internals/policy.md.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, fields
+from datetime import timedelta
+from enum import Enum
+from functools import cache
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from pydantic import ConfigDict, TypeAdapter
+
+from cw_snapshot.coordinator.policy.config.rules import Measured
+from cw_snapshot.coordinator.policy.schedule import due
+from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.policy.schedule.due import Past
+from cw_snapshot.coordinator.state import StateDamagedError, make_private, read_json, write_json
+
+SCHEMA = "cw-snapshot/policy-job/1"
+REPOSITORY = "_repository"
+"""The pseudo job name of the repository; no real job can have it."""
+_KEPT = timedelta(days=180)
+_USED = 5
+"""How many takes the median covers."""
+
+
+class Task(Enum):
+    """A task that a policy has the runner perform for a job."""
+
+    TAKE = "take"
+    VERIFY = "verify"
+    DRILL = "drill"
+    PRUNE = "prune"
+    """Applies to the repository, not to a job."""
+
+
+@dataclass(slots=True)
+class Story:
+    """The results for one job. Times are seconds since 1970."""
+
+    policy: str = ""
+    owner: str = ""
+    """The job's; empty if an older version wrote this."""
+    begun_at: float = 0.0
+    """When the job began, or was restored from a durable snapshot."""
+    newest: str = ""
+    """The newest good snapshot, as far as the runner knows."""
+    newest_at: float = 0.0
+    """The time of the state that it holds; 0 if there is none."""
+    good: int = 0
+    """Takes that succeeded."""
+    failed: dict[str, int] = field(default_factory=dict)
+    """Failed takes, verifications and drills, by error code."""
+    failing: dict[str, str] = field(default_factory=dict)
+    """The last error message of each task that is currently failing."""
+    told: list[str] = field(default_factory=list)
+    """The failures already sent to the webhook."""
+    pauses: list[float] = field(default_factory=list)
+    """The pauses of the latest takes, in seconds."""
+    durables: list[float] = field(default_factory=list)
+    """Seconds until each was durable."""
+    phases: dict[str, float] = field(default_factory=dict)
+    """The duration of each part of the last take, in seconds."""
+    seen_bytes: int = 0
+    stored_bytes: int = 0
+    """Bytes stored by the last take, after deduplication and compression."""
+    deleted: int = 0
+    """Snapshots that retention has deleted."""
+    verified_at: float = 0.0
+    drilled_at: float = 0.0
+    """When each last succeeded."""
+    schedule: dict[str, Any] = field(default_factory=dict)
+    """For the status page: `cron` and `timezone`, and `every`, `start_after` and `jitter` in seconds. Empty
+    if no takes are scheduled."""
+
+    @property
+    def message(self) -> str:
+        """The current failures; empty if there are none."""
+        return "; ".join(f"{task}: {why}" for task, why in self.failing.items())
+
+    @property
+    def safe_at(self) -> float:
+        """The time up to which the job's work is safe."""
+        return max(self.newest_at, self.begun_at)
+
+    def measured(self) -> Measured:
+        if not self.pauses:
+            return Measured()
+        return Measured(median(self.pauses), median(self.durables))
+
+    def took(self, snapshot: str, at: float, pause: float | None, durable: float) -> None:
+        """Record a successful take.
+
+        :param at: when the job was paused.
+        """
+        self.newest, self.newest_at = snapshot, at
+        self.good += 1
+        if pause is not None:
+            self.pauses = [*self.pauses, pause][-_USED:]
+            self.durables = [*self.durables, durable][-_USED:]
+
+    def failure(self, task: str, code: str, message: str) -> None:
+        """Record a failure.
+
+        :param task: the task that counts as failing until it succeeds.
+        """
+        self.failed[code] = self.failed.get(code, 0) + 1
+        self.failing[task] = message
+
+
+_STORY = {part.name for part in fields(Story)}
+"""Another version may have written others."""
+
+
+def read_story(state_dir: Path, job: str) -> Story:
+    """A job's results; empty if no runner has watched it.
+
+    :raises StateDamagedError: the document is unreadable.
+    """
+    path, story = state_dir / "policy" / "jobs" / f"{job}.json", Story()
+    if (document := read_json(path)) is None:
+        return story
+    try:
+        if document["schema"] != SCHEMA:
+            raise ValueError(f"its schema is {document['schema']}")
+        for name in _STORY & set(document["story"]):
+            setattr(story, name, type(getattr(story, name))(document["story"][name]))
+    except (KeyError, TypeError, ValueError) as error:
+        raise StateDamagedError(path=path, why=str(error)) from error
+    story.failing = {task: str(why) for task, why in story.failing.items()}
+    return story
+
+
+@dataclass(slots=True)
+class JobMemory:
+    """Everything the runner remembers about one job."""
+
+    pasts: dict[Task, Past] = field(default_factory=dict)
+    story: Story = field(default_factory=Story)
+
+    def of(self, owner: str) -> JobMemory:
+        """This memory, or a new one if the job's id has passed to another owner."""
+        memory = self if self.story.owner in ("", owner) else JobMemory()
+        memory.story.owner = owner
+        return memory
+
+
+@cache
+def _types() -> TypeAdapter[tuple[dict[Task, Past], Story]]:
+    """A value of the wrong type would fail later, in code that serves all jobs."""
+    return TypeAdapter(tuple[dict[Task, Past], Story], config=ConfigDict(allow_inf_nan=False))
+
+
+class Memory:
+    """The documents in the state directory."""
+
+    def __init__(self, state_dir: Path, boot: str) -> None:
+        self._folder = state_dir / "policy" / "jobs"
+        self._boot = boot
+        """The boot id. Ticks from another boot are meaningless."""
+
+    def of(self, job: str, now: Now, *, runs: bool = False) -> JobMemory:
+        """Load a job's history. If its document is unreadable, treat the job as new.
+
+        :param runs: whether a runner is active. If not, unfinished runs were interrupted.
+        """
+        with suppress(StateDamagedError, KeyError, TypeError, ValueError, AttributeError, OverflowError):
+            return self._parse(read_json(self._folder / f"{job}.json"), now, runs=runs)
+        return JobMemory()
+
+    def forget_old(self) -> None:
+        """Delete the documents of jobs that have long been inactive."""
+        with suppress(OSError):
+            for path in self._folder.iterdir():
+                if time.time() - path.stat().st_mtime > _KEPT.total_seconds():
+                    path.unlink()
+
+    def save(self, job: str, memory: JobMemory, now: Now) -> None:
+        """Replace the document of a job."""
+        document = {
+            "schema": SCHEMA,
+            "job": job,
+            "boot": self._boot,
+            "wall": now.wall,
+            "ticks": now.ticks,
+            "runs": {task.value: past._asdict() for task, past in memory.pasts.items()},
+            "story": asdict(memory.story),
+        }
+        write_json(make_private(self._folder) / f"{job}.json", document)
+
+    def _parse(self, document: Mapping[str, Any], now: Now, *, runs: bool) -> JobMemory:
+        if document["schema"] != SCHEMA:
+            raise ValueError(document["schema"])
+        known = {name: value for name, value in document["story"].items() if name in _STORY}
+        pasts, story = _types().validate_python((document["runs"], known))
+        counts = story.good, story.deleted, story.seen_bytes, story.stored_bytes, *story.failed.values()
+        if max(map(abs, [*counts, *(past.failures for past in pasts.values())])) > sys.maxsize:
+            raise ValueError("a count is too large for a metric")
+        "".join([*story.failed, *story.phases]).encode()  # labels of metrics must be UTF-8
+        saved = Now(document["wall"], document["ticks"])
+        for task, past in pasts.items():
+            if document["boot"] != self._boot:
+                past = due.after_boot(past, now, saved.wall_at(past.begun or saved.ticks))
+            pasts[task] = past if runs else due.cut_off(past, now)
+        return JobMemory(pasts, story)

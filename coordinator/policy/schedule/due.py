@@ -1,0 +1,270 @@
+"""When a job is due to be taken. Pure.
+
+Intervals use the monotonic clock, so setting the time never repeats or skips a run. Cron times use the wall
+clock, and a cursor marks how far they are done:
+
+- One run makes up for all times missed while the runner was down or the clock jumped forward.
+- A clock set back by less than one cron interval repeats no run: the cursor waits for it.
+- A clock set back further was wrong before, so its new time applies.
+- However the clock is set, no job waits much longer than one cron interval.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from enum import Enum
+from typing import NamedTuple
+from zlib import crc32
+
+from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.policy.schedule.cron import Cron
+
+_FIRST_RETRY = 60.0
+"""Seconds to wait after a failed run; doubles with each further failure."""
+_LAST_RETRY = 3600.0
+_LONGEST_GAP = 1.5
+"""The longest gap between runs after the clock was set, in cron intervals."""
+_BUSY = 5.0
+"""Seconds between retries while another operation takes or restores the job."""
+
+_NOTICE_RETRY = 1.0
+_NOTICE_TRIES = 5
+"""Preemption leaves no time to back off. After this many failures, tries slow down to :data:`_BUSY`; once
+the grace is over too, assume that the node stays."""
+
+
+class Why(Enum):
+    """The reason for a run."""
+
+    SCHEDULE = "schedule"
+    RETRY = "retry"
+    """The last one failed."""
+    TIME_LIMIT = "time limit"
+    NOTICE = "notice"
+    """This node received a preemption notice, or the job's pod has to leave."""
+    HEALED = "healed"
+    """The job was recovered or moved, so its cached snapshots have lost a copy."""
+
+
+BEFORE_THE_END = (Why.NOTICE, Why.TIME_LIMIT)
+
+
+class Outcome(Enum):
+    """How a run ended."""
+
+    GOOD = "good"
+    FAILED = "failed"
+    BUSY = "busy"
+    """Another operation on this job was under way."""
+    GONE = "gone"
+    """The job has ended."""
+    HARMED = "harmed"
+    """It failed and the job may be harmed, so there is no retry before the next scheduled run."""
+
+
+@dataclass(frozen=True, slots=True)
+class Timing:
+    """What a policy says about time, in seconds. Exactly one of `every` and `cron`, or none."""
+
+    every: float | None = None
+    cron: Cron | None = None
+    start_after: float | None = None
+    """The delay from the job's start to its first run; None means one interval."""
+    jitter: float = 0.0
+    """Jobs with the same policy are spread over this period."""
+    queue: bool = False
+    """If set, a run that falls due during the previous one starts right after it instead of being skipped."""
+    before_limit: float | None = None
+    """Take the job this long before its time limit."""
+    on_notice: bool = False
+    on_pod_notice: bool = False
+
+    @property
+    def never(self) -> bool:
+        """The policy is paused: nothing is due, not even unfinished work."""
+        return self == Timing()
+
+
+@dataclass(frozen=True, slots=True)
+class Watched:
+    """A running job and its schedule."""
+
+    job: str
+    incarnation: int
+    begun: float
+    """Ticks."""
+    timing: Timing
+    limit: float | None = None
+    """When its allocation ends, on the wall clock."""
+    healed: float | None = None
+    """Ticks at which it was recovered or moved."""
+    grace: float = 0.0
+    """Seconds for which a run before the end is tried again."""
+
+
+class Past(NamedTuple):
+    """A job's run history, which outlives the runner."""
+
+    incarnation: int
+    cursor: float
+    """Cron times up to this wall-clock time are done."""
+    seen: float
+    """Ticks at which the job was first seen."""
+    begun: float | None = None
+    """Ticks at which the last run began."""
+    ended: float | None = None
+    """Ticks. None while the run is in progress."""
+    failures: int = 0
+    """Consecutive failures."""
+    retry: float | None = None
+    """Ticks of the next try, unless the schedule comes first."""
+    warned: bool = False
+    """It was taken because of its time limit."""
+    noticed: bool = False
+    """The job needs an immediate take."""
+    tries: int = 0
+    """Failures since it became urgent."""
+
+    @classmethod
+    def first(cls, job: Watched, now: Now) -> Past:
+        return cls(job.incarnation, now.wall, now.ticks)
+
+
+class Due(NamedTuple):
+    ticks: float
+    why: Why
+
+
+def urgent(job: Watched, past: Past, now: Now) -> Due | None:
+    """The run before a job loses its node; None if no such loss is expected."""
+    if job.timing.never:
+        return None
+    if past.noticed:
+        return Due(now.ticks if past.retry is None else past.retry, Why.NOTICE)
+    if job.limit is None or job.timing.before_limit is None or past.warned:
+        return None
+    limit = now.ticks_at(job.limit)
+    ticks = limit - job.timing.before_limit
+    if ticks < job.begun < limit:  # the whole allocation is shorter
+        ticks = (job.begun + limit) / 2
+    return Due(ticks, Why.TIME_LIMIT)
+
+
+def due(job: Watched, past: Past, now: Now) -> Due | None:
+    """When the next run of a job is due, and why; None: never.
+
+    Without failures, runs start at most one interval plus one run apart.
+    """
+    if job.timing.never:
+        return None
+    last = urgent(job, past, now)
+    if last is not None and last.why is Why.NOTICE:
+        return last
+    ticks = _by_schedule(job, past, now)
+    found = None if ticks is None else Due(ticks, Why.SCHEDULE)
+    if past.retry is not None and (found is None or past.retry < found.ticks):
+        found = Due(past.retry, Why.RETRY)
+    if job.healed is not None and (past.begun is None or past.begun < job.healed):
+        found = Due(job.healed, Why.HEALED)
+    if last is not None and (found is None or last.ticks <= found.ticks):
+        return last
+    return found
+
+
+def _by_schedule(job: Watched, past: Past, now: Now) -> float | None:
+    timing = job.timing
+    if timing.cron is not None:
+        spread = _spread(job)
+        return max(
+            now.ticks_at(timing.cron.after(past.cursor) + spread), job.begun + (timing.start_after or 0.0)
+        )
+    if timing.every is None:
+        return None
+    if past.begun is None:
+        wait = timing.every if timing.start_after is None else timing.start_after
+        return max(job.begun + wait, past.seen) + _spread(job)
+    intervals = 1
+    if not timing.queue and past.ended is not None:
+        intervals = max(1, math.ceil((past.ended - past.begun) / timing.every))
+    return past.begun + intervals * timing.every
+
+
+def _spread(job: Watched) -> float:
+    """A fraction of the jitter that is constant for each job."""
+    if not job.timing.jitter:
+        return 0.0
+    return crc32(job.job.encode()) / 2**32 * job.timing.jitter
+
+
+def begin(job: Watched, past: Past, why: Why, now: Now) -> Past:
+    """Record the start of a run."""
+    return past._replace(
+        cursor=max(past.cursor, now.wall - _spread(job)),
+        begun=now.ticks,
+        ended=None,
+        retry=None,
+        warned=past.warned or why is Why.TIME_LIMIT,
+        noticed=why in BEFORE_THE_END,  # until it has ended: its runner may die
+        tries=past.tries if why is Why.NOTICE else 0,
+    )
+
+
+def end(job: Watched, past: Past, why: Why, outcome: Outcome, now: Now, urgent_for: float = 0.0) -> Past:
+    """Record the end of a run.
+
+    :param urgent_for: for a run before the end, the seconds since its first try began.
+    """
+    cursor = past.cursor
+    if not job.timing.queue:
+        cursor = max(cursor, now.wall - _spread(job))
+    failures, retry = past.failures, None
+    if outcome is Outcome.GOOD:
+        failures = 0
+    elif outcome is Outcome.HARMED:
+        failures += 1
+    elif outcome is Outcome.FAILED:
+        failures += 1
+        retry = now.ticks + min(_FIRST_RETRY * 2 ** min(failures - 1, 16), _LAST_RETRY)
+    elif outcome is Outcome.BUSY:
+        retry = now.ticks + _BUSY
+    noticed, tries = past.noticed, past.tries
+    if why in BEFORE_THE_END:
+        tries += outcome is Outcome.FAILED
+        quick = tries < _NOTICE_TRIES
+        noticed = outcome in (Outcome.BUSY, Outcome.FAILED) and (quick or urgent_for < job.grace)
+        retry = now.ticks + (_NOTICE_RETRY if quick else _BUSY) if noticed else retry
+    return past._replace(
+        cursor=cursor, ended=now.ticks, failures=failures, retry=retry, noticed=noticed, tries=tries
+    )
+
+
+def clock_set(job: Watched, past: Past, now: Now) -> Past:
+    """The wall clock was set, or may have been while no runner watched."""
+    cron = job.timing.cron
+    if cron is None or past.noticed:
+        return past
+    first = cron.after(past.cursor)
+    period = max(first - past.cursor, cron.after(first) - first)
+    latest = (past.seen if past.begun is None else past.begun) + _LONGEST_GAP * period
+    return past._replace(
+        cursor=now.wall if past.cursor - now.wall > period else past.cursor,
+        retry=latest if past.retry is None else min(past.retry, latest),
+    )
+
+
+def cut_off(past: Past, now: Now) -> Past:
+    """The runner died during a run. Its outcome is unknown, so repeat it."""
+    if past.begun is None or past.ended is not None:
+        return past
+    return past._replace(ended=past.begun, retry=now.ticks)
+
+
+def after_boot(past: Past, now: Now, wall: float) -> Past:
+    """Adjust for a reboot, which resets the ticks.
+
+    :param wall: when the last run began, by the wall clock.
+    """
+    begun = None if past.begun is None else now.ticks - max(0.0, now.wall - wall)
+    ended = begun if past.ended is not None else None
+    return past._replace(seen=now.ticks, begun=begun, ended=ended, retry=None)

@@ -1,0 +1,287 @@
+"""What a policy does with a job: hooks, the take, retention, verification, drills, notices.
+
+Every command is a separate process (:mod:`subprocesses`). Nothing here raises: failures are logged, counted
+in the job's story and returned as an outcome.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
+from cw_snapshot.coordinator.policy import subprocesses
+from cw_snapshot.coordinator.policy.config.model import Command, Retention
+from cw_snapshot.coordinator.policy.config.rules import Rules
+from cw_snapshot.coordinator.policy.jobs.state import Story, Task
+from cw_snapshot.coordinator.policy.schedule.due import BEFORE_THE_END, Outcome, Why
+from cw_snapshot.coordinator.policy.subprocesses import OURS, PATIENT, Ended
+from cw_snapshot.coordinator.records.requester import VIA
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import ExitCode
+from cw_snapshot.snapshot.findings import Finding, label, together
+from cw_snapshot.storage.catalog.owners import latest
+from cw_snapshot.storage.format.commit import snapshot_time
+
+SCHEMA = "cw-snapshot/policy-event/1"
+_KEEPING = (*OURS[:-1], "cw_snapshot.coordinator.policy.keeping")
+_POST = (*OURS[:-1], "cw_snapshot.coordinator.policy.webhook")
+_RETENTION = "retention"
+_TRIED = (ExitCode.INTEGRITY, ExitCode.ABORTED, ExitCode.REFUSED)
+"""Results of a verification or drill that reflect on the snapshot. An unreachable store does not."""
+_NOT_HERE = ("no-room-for-drill", "not-isolated", "gpus-differ", "rdma-devices-differ")
+_KEEP = timedelta(minutes=30)
+"""The time limit for retention: one listing, plus one deletion per expired snapshot."""
+_CHORE = timedelta(days=1)
+"""The time limit for a verification, drill or prune, which read snapshot contents."""
+_WEBHOOK = timedelta(seconds=10)
+_OTHERS = timedelta(seconds=3)
+"""How long a timed-out hook gets to exit. It has no job to resume, and the node may be about to go."""
+_GONE = {"job-ended", "job-not-running", "job-not-found", "tree-gone"}
+
+Tell = Callable[[str], None]
+
+
+@dataclass(frozen=True, slots=True)
+class _Run:
+    """One task for one job."""
+
+    task: str
+    """A value of :class:`Task`, or retention."""
+    job: str
+    rules: Rules
+    why: str
+    story: Story
+
+    def event(self, event: str, **more: Any) -> dict[str, Any]:
+        """The event sent to hooks and webhooks."""
+        known = {"job": self.job, "policy": self.rules.policy, "why": self.why}
+        return {"schema": SCHEMA, "event": event, **known, **more}
+
+
+class Work(ABC):
+    """How the runner performs due tasks."""
+
+    @abstractmethod
+    async def do(self, task: Task, job: str, rules: Rules, why: Why, story: Story) -> Outcome:
+        """Perform a task for a job, record the result in its story, and log it.
+
+        Raises only CancelledError, after cleanly aborting everything it started.
+        """
+
+
+class RealWork(Work):
+    """Takes, verifies and restores with our own commands.
+
+    :param settings: what the commands get, with the store of the policy file.
+    :param config: the configuration file that was named instead of the usual one.
+    """
+
+    def __init__(self, settings: Settings, config: Path | None, tell: Tell) -> None:
+        self._environment = {**os.environ, **settings.to_environment(), VIA: "policy"}
+        if config is not None:
+            self._environment["CW_SNAPSHOT_CONFIG"] = str(config.absolute())
+        self._tell = tell
+        self._warned: dict[str, set[str]] = {}
+
+    async def do(self, task: Task, job: str, rules: Rules, why: Why, story: Story) -> Outcome:
+        if task is Task.TAKE:
+            return await self._take(_Run(task.value, job, rules, why.value, story), why)
+        if task is Task.PRUNE:
+            return await self._prune(story)
+        return await self._look_after(_Run(task.value, job, rules, task.value, story))
+
+    async def command(self, words: Sequence[str], rules: Rules) -> Ended:
+        """Run one of our commands within a policy's limits."""
+        environment = self._environment
+        if rules.max_pause is not None:
+            environment = {**environment, "CW_SNAPSHOT_MAX_PAUSE": f"{rules.max_pause.total_seconds():f}"}
+        if rules.carry_size is not None:
+            environment = {**environment, "CW_SNAPSHOT_CARRY_SIZE": str(rules.carry_size)}
+        return await subprocesses.run([*OURS, *words], environment, rules.timeout)
+
+    async def hook(self, hook: Command, rules: Rules, given: Mapping[str, Any]) -> Ended:
+        """Run a command of the policy file."""
+        words = ["/bin/sh", "-c", hook] if isinstance(hook, str) else hook
+        return await subprocesses.run(words, self._environment, rules.hooks.deadline, given, _OTHERS)
+
+    async def announce(self, job: str, rules: Rules, event: str, why: str, more: Mapping[str, Any]) -> None:
+        """Send an event to the webhook, and an error to the hooks as well."""
+        run = _Run(why, job, rules, why, Story())
+        await self._notify(run, run.event(event, **more))
+        if event == "error":
+            await self._on_error(run, run.event(event, **more))
+
+    # -- takes -------------------------------------------------------------------------------
+
+    async def _take(self, run: _Run, why: Why) -> Outcome:
+        job, rules = run.job, run.rules
+        if failed := await self._hooks(rules.hooks.before, run, run.event("before")):
+            return await self._failed(run, "hook-failed", failed)
+        noticed = why in BEFORE_THE_END
+        words = ["take", job, "--json"]
+        if rules.stop_on_notice if noticed else rules.stop:
+            words.append("--stop")
+        if rules.gpu:
+            words.append("--gpu")
+        begun = time.time()
+        ended = await self.command(words, rules)
+        if ended.code < 0:  # killed, perhaps with its guard
+            await asyncio.to_thread(recover_dead_operations)
+        if ended.code != ExitCode.OK or not ended.document.get("snapshot"):
+            if ended.error in _GONE or ended.error == "busy":
+                busy = ended.error == "busy"
+                what = "another operation is under way; trying again soon" if busy else ended.message
+                self._tell(f"{job}: {what}")
+                if rules.hooks.before:  # what these hooks started still has to be ended
+                    await self._on_error(run, run.event("error", code=ended.error, message=ended.message))
+                return Outcome.BUSY if busy else Outcome.GONE
+            await self._failed(run, ended.error, ended.message)
+            return Outcome.HARMED if ended.code == ExitCode.HARMED else Outcome.FAILED
+        await self._took(run, ended.document, begun)
+        return Outcome.GOOD
+
+    async def _took(self, run: _Run, report: Mapping[str, Any], begun: float) -> None:
+        story, pause, pages = run.story, report.get("pause_seconds"), report.get("pages") or {}
+        story.took(report["snapshot"], begun, pause, report.get("durable_seconds") or 0.0)
+        phases = {
+            "preflight": report.get("preflight_seconds"),
+            "pause": pause,
+            "store": report.get("store_seconds"),
+        }
+        story.phases = {name: seconds for name, seconds in phases.items() if seconds is not None}
+        story.seen_bytes = pages.get("seen_bytes", 0)
+        story.stored_bytes = pages.get("stored_bytes", 0)
+        paused = "" if pause is None else f", paused {pause * 1e3:.0f} ms"
+        self._tell(f"{run.job}: took {report['snapshot']} ({run.why}{paused})")
+        self._warn(run.job, report)
+        if failed := await self._hooks(run.rules.hooks.after, run, run.event("after", take=report)):
+            self._tell(f"{run.job}: {failed}")
+        await self._worked(run, take=report)
+        if run.rules.retention is not None:
+            await self._keep(run, run.rules.retention)
+
+    def _warn(self, job: str, report: Mapping[str, Any]) -> None:
+        """Log the findings of a take, except kinds that the previous take also had."""
+        found = together(map(Finding.from_json, report.get("findings", [])))
+        for finding in found:
+            if finding.code not in self._warned.get(job, ()):
+                self._tell(f"{job}: {label(finding)}: {finding}")
+        self._warned[job] = {finding.code for finding in found}
+
+    async def _keep(self, run: _Run, retention: Retention) -> None:
+        run = replace(run, task=_RETENTION, why=_RETENTION)
+        given = {"retention": retention.model_dump(mode="json"), "timezone": run.rules.zone}
+        given["owner"] = run.story.owner
+        ended = await subprocesses.run([*_KEEPING, run.job], self._environment, _KEEP, given)
+        if ended.code != ExitCode.OK:
+            await self._failed(run, ended.error, ended.message)
+            return
+        gone = ended.document.get("deleted", [])
+        run.story.deleted += len(gone)
+        if gone:
+            self._tell(f"{run.job}: deleted {', '.join(gone)}")
+        await self._worked(run)
+
+    # -- looking after snapshots --------------------------------------------------------------
+
+    async def _look_after(self, run: _Run) -> Outcome:
+        story, rules = run.story, run.rules
+        words = [*PATIENT, run.task, latest(run.job, story.owner), "--json"]
+        if run.task == Task.VERIFY.value:
+            # Pick different chunks each time, so that all are read eventually.
+            sample = rules.verify.sample if rules.verify else 1.0
+            words += ["--sample", str(sample), "--seed", str(int(time.time())), "--mark"]
+        elif rules.drill is not None:
+            words += ["--for", f"{rules.drill.run_for.total_seconds():f}"]
+        ended = await subprocesses.run(words, self._environment, _CHORE)
+        if ended.error == "snapshot-not-found":
+            return Outcome.GOOD  # no snapshot yet; wait for the next turn
+        snapshot = str(ended.document.get("snapshot", ""))
+        if ended.code == ExitCode.OK:
+            if run.task == Task.VERIFY.value:
+                story.verified_at = time.time()
+                if snapshot and not story.newest:  # a newer one was found damaged
+                    story.newest, story.newest_at = snapshot, snapshot_time(snapshot).timestamp()
+            else:
+                story.drilled_at = time.time()
+            self._tell(f"{run.job}: {run.task} of {snapshot} succeeded")
+            await self._worked(run)
+            return Outcome.GOOD
+        message = "; ".join(ended.document.get("problems", [])) or ended.message
+        if snapshot and snapshot == story.newest and run.task == Task.VERIFY.value:
+            story.newest, story.newest_at = "", 0.0
+        tried = ended.code in _TRIED and not ended.timed_out and ended.error not in _NOT_HERE
+        code = f"{run.task}-failed" if tried else ended.error
+        return await self._failed(run, code, message)
+
+    async def _prune(self, story: Story) -> Outcome:
+        ended = await subprocesses.run([*PATIENT, "repo", "prune", "--json"], self._environment, _CHORE)
+        if ended.code != ExitCode.OK:
+            message = "; ".join(ended.document.get("problems", [])) or ended.message
+            story.failure(Task.PRUNE.value, ended.error, message)
+            self._tell(f"repository: not pruned ({ended.error}): {message}")
+            return Outcome.FAILED
+        story.failing.clear()
+        freed = ended.document.get("freed_bytes", 0)
+        self._tell(f"repository: pruned, {freed / (1 << 30):.1f} GiB freed")
+        return Outcome.GOOD
+
+    # -- telling others ----------------------------------------------------------------------
+
+    async def _failed(self, run: _Run, code: str, message: str) -> Outcome:
+        run.story.failure(run.task, code, message)
+        what = "no snapshot" if run.task == Task.TAKE.value else f"{run.task} failed"
+        self._tell(f"{run.job}: {what} ({code}): {message}")
+        event = run.event("error", code=code, message=message)
+        await self._on_error(run, event)
+        known = run.task in run.story.told
+        always = run.rules.notify is not None and run.rules.notify.always
+        if (not known or always) and await self._notify(run, event) and not known:
+            run.story.told.append(run.task)
+        return Outcome.FAILED
+
+    async def _on_error(self, run: _Run, event: Mapping[str, Any]) -> None:
+        if failed := await self._hooks(run.rules.hooks.on_error, run, event):
+            self._tell(f"{run.job}: {failed}")
+
+    async def _worked(self, run: _Run, **more: Any) -> None:
+        """Report recovery if the task was failing.
+
+        :param more: extra fields for a take's event.
+        """
+        run.story.failing.pop(run.task, None)
+        if run.task in run.story.told:
+            if await self._notify(run, run.event("recovered", **more)):
+                run.story.told.remove(run.task)
+        elif more and run.rules.notify and run.rules.notify.always:
+            await self._notify(run, run.event("after", **more))
+
+    async def _hooks(self, hooks: Sequence[Command], run: _Run, event: Mapping[str, Any]) -> str:
+        """Run hooks in order; returns the error of the first that fails."""
+        deadline = run.rules.hooks.deadline
+        for hook in hooks:
+            ended = await self.hook(hook, run.rules, event)
+            if ended.timed_out or ended.code:
+                how = f"took longer than {deadline}" if ended.timed_out else ended.message
+                return f"hook {hook!r} failed: {how}"
+        return ""
+
+    async def _notify(self, run: _Run, event: Mapping[str, Any]) -> bool:
+        """Notify the webhook; returns whether that worked."""
+        if run.rules.notify is None:
+            return False
+        given = {"url": run.rules.notify.webhook, "event": event}
+        ended = await subprocesses.run(_POST, self._environment, _WEBHOOK, given, _OTHERS)
+        if ended.timed_out or ended.code:
+            how = "it did not answer" if ended.timed_out else ended.message
+            self._tell(f"{run.job}: the webhook was not notified: {how}")
+            return False
+        return True

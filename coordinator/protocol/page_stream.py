@@ -1,0 +1,244 @@
+"""The link on which a moving tree's bytes go from its source to its destination.
+
+The source listens and the destination dials, several times. Each connection carries one parcel at a time and
+its acknowledgement, so packing, sending and taking in overlap between connections. Format:
+docs/internals/migration.md.
+"""
+
+from __future__ import annotations
+
+import queue
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+
+import zstandard
+
+from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
+from cw_snapshot.coordinator.protocol.encrypted_connection import SealedConnection
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.migration.sender import PARCEL_BYTES, Pack
+
+CONNECTIONS = 6
+"""For pages. One more is kept free for urgent parcels."""
+_RAW, _ZSTD, _PROBE, _ACK = range(4)
+_HANDLING = struct.Struct("<d")
+"""An acknowledgement holds the seconds that the destination spent on the parcel."""
+
+
+class PageLinkError(CwError):
+    """The link for the job's pages at {address} failed: {why}.
+
+    Fix: the destination must reach every TCP port of the source at that address; --interface selects
+    another one.
+    """
+
+    code = "page-link"
+    exit_code = ExitCode.ABORTED
+
+
+class Pace:
+    """Decides whether compressing a parcel gets it across sooner, from moving averages. Pure."""
+
+    _SAMPLE_EVERY = 32
+    _UNPACKING = 1.4
+    """Decompression adds about this factor to the time that compression takes."""
+
+    def __init__(self) -> None:
+        self._parcels = 0
+        self._sent = self._sending = self._saved = self._saving = 0.0
+
+    def compresses(self) -> bool:
+        """Ask once per parcel. Now and then it says yes only to learn."""
+        self._parcels += 1
+        pays = self._saved * self._sending > self._UNPACKING * self._saving * self._sent
+        return pays or self._parcels % self._SAMPLE_EVERY == 0
+
+    def sent(self, nbytes: int, seconds: float) -> None:
+        self._sent, self._sending = 0.8 * self._sent + nbytes, 0.8 * self._sending + seconds
+
+    def compressed(self, saved_bytes: int, seconds: float) -> None:
+        self._saved, self._saving = 0.7 * self._saved + saved_bytes, 0.7 * self._saving + seconds
+
+
+class _End:
+    """One end's sockets, which any thread may break."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self._sockets: list[socket.socket] = []
+        self._failure: Exception | None = None
+
+    def fail(self, error: Exception) -> Exception:
+        """Break the link and wake all that wait on it. Returns the first failure."""
+        if isinstance(error, OSError):
+            error = PageLinkError(address=self._address, why=error.strerror or str(error))
+        self._failure = self._failure or error
+        for one in self._sockets:
+            with suppress(OSError):
+                one.shutdown(socket.SHUT_RDWR)
+        return self._failure
+
+    def _keep(self, one: socket.socket) -> socket.socket:
+        self._sockets.append(one)
+        if self._failure:
+            raise self._failure
+        return one
+
+    def close(self) -> None:
+        self.fail(ConnectionError("it was closed"))
+        for one in self._sockets:
+            one.close()
+
+
+class _Lane:
+    """A sender's connection with its buffers."""
+
+    def __init__(self, connection: SealedConnection) -> None:
+        self.connection = connection
+        self.buffer = memoryview(bytearray(PARCEL_BYTES))
+        self.compressor = zstandard.ZstdCompressor(level=1)
+
+
+class PageSender(_End):
+    """The source's end; a :class:`~cw_snapshot.snapshot.migration.sender.Carrier` once it has accepted.
+
+    :param host: our address to listen on.
+    :param key: known to these two ends and the coordinator only.
+    :raises PageLinkError: from every method, unless :meth:`fail` named another cause.
+    """
+
+    def __init__(self, host: str, key: bytes) -> None:
+        super().__init__(host)
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        try:
+            listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
+            self._listener = self._keep(listener)
+        except OSError as error:
+            raise self.fail(error) from error
+        self.port: int = self._listener.getsockname()[1]
+        self._key = key
+        self._acceptor = Acceptor(listener, self._shake_hands, HANDSHAKE)
+        self._pace = Pace()
+        self._free: queue.Queue[_Lane] = queue.Queue()
+        self._express: queue.Queue[_Lane] = queue.Queue()
+        self._threads = ThreadPoolExecutor(2 * CONNECTIONS, "page link")
+        self._counting = threading.Lock()
+        self.wire_bytes = 0
+        """Of parcels, after compression."""
+
+    def accept(self, limit: timedelta) -> None:
+        """Wait for the destination's connections. Callers without the key are turned away."""
+        self._acceptor.run(limit)
+        with self._counting:
+            if self._failure or self._free.qsize() < CONNECTIONS:
+                raise self.fail(TimeoutError("timed out"))
+            self._listener.close()
+
+    def _shake_hands(self, caller: socket.socket) -> None:
+        connection = SealedConnection(caller, self._key, _HANDLING.size, HANDSHAKE)
+        with self._counting:
+            self._acceptor.trust(caller)
+            self._sockets.append(caller)
+            (self._express if self._express.empty() else self._free).put(_Lane(connection))
+            if self._free.qsize() == CONNECTIONS:
+                self._listener.shutdown(socket.SHUT_RDWR)  # ends `accept`
+
+    def probe(self) -> float:
+        """Measure the rate for bytes that don't compress, in bytes per second."""
+        count, begun = 2 * CONNECTIONS, time.monotonic()
+        self._send_all([len] * count, _PROBE, urgent=False)
+        return count * PARCEL_BYTES / (time.monotonic() - begun)
+
+    def send(self, parcels: Iterable[Pack], *, urgent: bool = False) -> None:
+        self._send_all(parcels, _RAW, urgent=urgent)
+
+    def _send_all(self, parcels: Iterable[Pack], kind: int, *, urgent: bool) -> None:
+        waiting, turn, lanes = iter(parcels), threading.Lock(), self._express if urgent else self._free
+
+        def work() -> None:
+            try:
+                while not self._failure:
+                    with turn:
+                        pack = next(waiting, None)
+                    if pack is None:
+                        return
+                    lane = lanes.get()
+                    try:
+                        self._send_one(lane, kind, lane.buffer[: pack(lane.buffer)])
+                    finally:
+                        lanes.put(lane)
+            except Exception as error:
+                self.fail(error)
+
+        others = [] if urgent else [self._threads.submit(work) for _ in range(CONNECTIONS - 1)]
+        work()
+        for other in others:
+            if not other.cancel():
+                other.result()
+        if self._failure:
+            raise self._failure
+
+    def _send_one(self, lane: _Lane, kind: int, data: memoryview) -> None:
+        if kind == _RAW and self._pace.compresses():
+            begun = time.monotonic()
+            small = lane.compressor.compress(data)
+            self._pace.compressed(len(data) - len(small), time.monotonic() - begun)
+            if len(small) < len(data):
+                kind, data = _ZSTD, memoryview(small)
+        begun = time.monotonic()
+        lane.connection.send(kind, data)
+        (handling,) = _HANDLING.unpack(lane.connection.receive()[1])
+        with self._counting:
+            self._pace.sent(len(data), time.monotonic() - begun - handling)
+            self.wire_bytes += 0 if kind == _PROBE else len(data)
+
+    def close(self) -> None:
+        super().close()
+        self._threads.shutdown(wait=False)
+
+
+class PageReceiver(_End):
+    """The destination's end.
+
+    :param take_in: called with each parcel, from several threads.
+    :param failed: called with the cause when the link ends, also when the source closes it.
+    """
+
+    def __init__(
+        self, host: str, take_in: Callable[[memoryview], None], failed: Callable[[Exception], None]
+    ) -> None:
+        super().__init__(host)
+        self._take_in = take_in
+        self._failed = failed
+
+    def dial(self, port: int, key: bytes, limit: timedelta) -> None:
+        """:raises PageLinkError: the source can't be reached, or has another key."""
+        try:
+            for _ in range(CONNECTIONS + 1):
+                one = self._keep(socket.create_connection((self._address, port), limit.total_seconds()))
+                connection = SealedConnection(one, key, PARCEL_BYTES, limit, dialled=True)
+                threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
+        except OSError as error:
+            raise self.fail(error) from error
+
+    def _serve(self, connection: SealedConnection) -> None:
+        decompressor = zstandard.ZstdDecompressor()
+        try:
+            while True:
+                kind, data = connection.receive()
+                begun = time.monotonic()
+                if kind == _ZSTD:
+                    if not 0 <= zstandard.frame_content_size(data) <= PARCEL_BYTES:
+                        raise ConnectionError("a parcel is too large")
+                    data = memoryview(decompressor.decompress(data))
+                if kind != _PROBE:
+                    self._take_in(data)
+                connection.send(_ACK, _HANDLING.pack(time.monotonic() - begun))
+        except Exception as error:
+            self._failed(self.fail(error))

@@ -1,0 +1,170 @@
+"""Orders and votes in the messages of agent.proto."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+from datetime import timedelta
+from pathlib import Path
+
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
+from cw_snapshot.coordinator.protocol.migration_outcome import Decider
+from cw_snapshot.coordinator.protocol.node_requests import (
+    MoveOrder,
+    Order,
+    Readdressing,
+    RestoreOrder,
+    Role,
+    TakeOrder,
+)
+from cw_snapshot.coordinator.protocol.transport import Answer
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire import remote_errors, service
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.storage.format.manifest import ManifestRef
+
+
+def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
+    """The first message to a member, still without epoch, operation and key.
+
+    :param gpu: the job uses GPUs.
+    """
+    begin = wire.Begin(
+        job=order.job,
+        tree=order.tree,
+        repository=settings.repository or "",
+        protocol=service.needed_protocol(gpu=gpu),
+    )
+    if isinstance(order, TakeOrder):
+        if order.plan_only:
+            begin.protocol = service.PLAN_PROTOCOL
+        if order.nccl:
+            begin.protocol = service.NCCL_PROTOCOL
+        begin.pause_limit_seconds = deadlines.pause(settings.pause_limit, stop=order.stop).total_seconds()
+        begin.take.CopyFrom(
+            wire.BeginTake(
+                root=order.root,
+                stop=order.stop,
+                force=order.force,
+                compression=settings.compression.value,
+                carry_bytes=settings.carry_size,
+                gpu=order.gpu,
+                shelf=order.shelf,
+                nccl_seconds=order.nccl.total_seconds() if order.nccl else 0,
+                plan_only=order.plan_only,
+            )
+        )
+        return begin
+    if isinstance(order, MoveOrder):
+        begin.protocol, begin.pause_limit_seconds = (
+            service.MOVE_PROTOCOL,
+            settings.pause_limit.total_seconds(),
+        )
+        begin.move.CopyFrom(_move_to_wire(order))
+        return begin
+    assert order.addresses is not None, "trees on agents are placed"
+    begin.pause_limit_seconds = deadlines.restored_hold(gpu=gpu).total_seconds()
+    begin.restore.CopyFrom(
+        wire.BeginRestore(
+            manifest=order.manifest.digest,
+            manifest_size=order.manifest.size,
+            snapshot=order.snapshot,
+            incarnation=order.incarnation,
+            record=json.dumps(order.record),
+            own_addresses=order.addresses.own,
+            peer_addresses=order.addresses.peers,
+            endpoints=order.addresses.endpoints,
+            former_addresses=order.addresses.former,
+            files=order.files.value,
+            redirect_to=str(order.redirect_to or ""),
+            trust=order.trust,
+            plan_only=order.plan_only,
+        )
+    )
+    if order.into:
+        begin.protocol = service.CONTAINER_PROTOCOL
+        begin.restore.into.CopyFrom(wire.Placeholder(**asdict(order.into)))
+    return begin
+
+
+def _move_to_wire(order: MoveOrder) -> wire.BeginMove:
+    new = order.addresses or Readdressing({}, {}, {}, {})
+    return wire.BeginMove(
+        role=order.role,
+        plan_only=order.plan_only,
+        decider=order.decider.node,
+        decider_address=order.decider.address,
+        decider_key=order.decider.key,
+        decides=order.decides,
+        link_host=order.link_host,
+        link_key=order.link_key,
+        trust=order.trust,
+        own_addresses=new.own,
+        peer_addresses=new.peers,
+        endpoints=new.endpoints,
+        former_addresses=new.former,
+    )
+
+
+def _readdressing(told: wire.BeginRestore | wire.BeginMove) -> Readdressing:
+    tables = (told.own_addresses, told.peer_addresses, told.endpoints, told.former_addresses)
+    return Readdressing(*map(dict, tables))
+
+
+def from_wire(begin: wire.Begin) -> Order:
+    """The order in a first message."""
+    if begin.WhichOneof("kind") == "take":
+        take = begin.take
+        return TakeOrder(
+            begin.job,
+            begin.tree,
+            take.root,
+            take.stop,
+            take.force,
+            take.gpu,
+            take.plan_only,
+            nccl=timedelta(seconds=take.nccl_seconds) or None,
+            shelf=take.shelf,
+        )
+    if begin.WhichOneof("kind") == "move":
+        move = begin.move
+        return MoveOrder(
+            begin.job,
+            begin.tree,
+            Role(move.role),
+            Decider(move.decider, move.decider_address, move.decider_key),
+            move.plan_only,
+            move.decides,
+            move.link_host,
+            move.link_key,
+            move.trust,
+            _readdressing(move),
+            begin.operation,
+        )
+    told = begin.restore
+    return RestoreOrder(
+        begin.job,
+        begin.tree,
+        told.snapshot,
+        ManifestRef(told.manifest, told.manifest_size, None),
+        told.incarnation,
+        json.loads(told.record or "{}"),
+        FilePolicy(told.files),
+        Path(told.redirect_to) if told.redirect_to else None,
+        told.trust,
+        told.plan_only,
+        _readdressing(told),
+        Placeholder(told.into.pid, told.into.starttime, told.into.tether) if told.HasField("into") else None,
+    )
+
+
+def answer_of(vote: wire.Vote, node: str) -> Answer:
+    """:raises ValueError: the vote can't be read."""
+    if vote.yes:
+        return Answer(Vote(vote.epoch, node, Phase(vote.phase), True), json.loads(vote.json))
+    error = remote_errors.from_text(vote.json, node)
+    why = error.message.removeprefix(f"{node}: ")  # the barrier adds the name
+    return Answer(Vote(vote.epoch, node, Phase(vote.phase), False, why), error=error)

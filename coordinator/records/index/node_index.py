@@ -1,0 +1,50 @@
+"""The index of the jobs, or trees, that run on this node."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.index import backfill
+from cw_snapshot.coordinator.records.index.entries import Index
+
+_TIDIED = 8
+"""So many entries are checked at each start."""
+
+
+class NodeIndex(Index):
+    """:param is_over: whether a job needs no entry."""
+
+    def __init__(self, state_dir: Path, is_over: Callable[[str], bool]) -> None:
+        super().__init__(state_dir, "jobs")
+        self._jobs, self._is_over = state_dir / "jobs", is_over
+
+    def jobs(self) -> dict[str, list[str]]:
+        """The jobs that may run, whichever release started them, with their entries."""
+        if not self._jobs.is_dir():
+            return {}
+        found = set[str]()
+        if self.stamp is None:
+            found = backfill.search(self, 0, partial(backfill.changed, self._jobs), self._is_over)
+        entries = self.entries()
+        seen = backfill.seen_running(self._jobs) - entries.keys()
+        if missing := {job for job in seen if not self._is_over(job)}:
+            self.add_missing(missing)
+        return {job: entries.get(job, []) for job in sorted({*entries, *found, *missing})}
+
+    def drop_if_over(self, job: str, entries: list[str]) -> bool:
+        return self.drop(job, entries, partial(self._is_over, job))
+
+    def before_start(self, job: str) -> None:
+        """Keep the index short even if nobody reads it, and spare a new state directory the search."""
+        entries = self.entries()
+        for name in {job, *random.sample(list(entries), min(_TIDIED, len(entries)))} & entries.keys():
+            self.drop_if_over(name, entries[name])
+        if self.stamp is None:
+            with suppress(OSError), os.scandir(self._jobs) as folders:
+                if all(folder.name == job for folder in folders):
+                    self.complete()

@@ -1,0 +1,61 @@
+"""Why nothing can be done to a job in its present state."""
+
+from __future__ import annotations
+
+from cw_snapshot.errors import CwError, ExitCode
+
+
+class JobRunsError(CwError):
+    """Job {job} is already running as incarnation {incarnation} below pid {pid}.
+
+    Fix: `cw-snapshot stop {job}` first. `cw-snapshot run --job-id OTHER` starts a new job beside it.
+    """
+
+    code = "job-runs"
+    exit_code = ExitCode.REFUSED
+
+
+class JobOutOfSightError(CwError):
+    """Job {job} runs, in another container or on another machine: its processes can't be seen from here.
+
+    Fix: run this command there. It will work here once that container has ended.
+    """
+
+    code = "job-out-of-sight"
+    exit_code = ExitCode.REFUSED
+
+
+class PartOfJobError(CwError):
+    """This command is part of job {job}, and would stop or end itself.
+
+    Fix: run it outside the job, where you ran `cw-snapshot run`. A policy takes jobs on schedule:
+    docs/guides/policies.md.
+    """
+
+    code = "part-of-job"
+    exit_code = ExitCode.REFUSED
+
+
+class JobNotRunningError(CwError):
+    """Job {job} does not run: {state}.
+
+    Fix: `cw-snapshot logs {job}` may show why. `cw-snapshot restore latest:{job}` restores it if it has a
+    snapshot.
+    """
+
+    code = "job-not-running"
+    exit_code = ExitCode.NOT_FOUND
+
+
+class NodesMayRunJobError(CwError):
+    """An earlier incarnation of job {job} may run on nodes that don't answer; two would write to the same
+    files.
+
+    Fix: bring these nodes back, or restart their agents, which leaves their jobs running. Or, if you know
+    that the job does not run there, name each with --assume-dead NODE, to `cw-snapshot run`, `restore` or
+    `stop {job}`. `resume-or-run` and containers go on once you remove them from the cluster file; containers
+    also if you mark them as fenced (docs/guides/failures.md).
+    """
+
+    code = "nodes-may-run-job"
+    exit_code = ExitCode.REFUSED

@@ -1,0 +1,392 @@
+"""The jobs of this node: their records, how they were started, whether they still run."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from datetime import UTC, datetime
+from enum import Enum
+from pathlib import Path
+from typing import Any, TypeVar
+
+from cw_snapshot.coordinator.records.index.node_index import NodeIndex
+from cw_snapshot.coordinator.records.jobs.errors import (
+    JobNotRunningError,
+    JobOutOfSightError,
+    JobRunsError,
+    PartOfJobError,
+)
+from cw_snapshot.coordinator.records.liveness import (
+    RUNNING_LOCK,
+    is_gone,
+    is_held,
+    lives,
+    lives_out_of_sight,
+    space_of,
+)
+from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
+from cw_snapshot.coordinator.state import StateDamagedError, make_private, read_json, read_typed, write_json
+from cw_snapshot.errors import CwError, ExitCode, LimitError, UsageError
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.launch import Launched, host_pid
+
+_IDENTITY = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
+MOST_LABELS = 256
+
+T = TypeVar("T")
+
+
+class BadIdentityError(CwError):
+    """{value!r} can't be a {what}.
+
+    Fix: use letters, digits, dot, underscore and dash, at most 64, beginning with a letter or digit.
+    """
+
+    code = "bad-identity"
+    exit_code = ExitCode.USAGE
+
+
+class JobNotFoundError(CwError):
+    """There is no job {job!r} on this node.
+
+    Fix: `cw-snapshot ps --all` lists them.
+    """
+
+    code = "job-not-found"
+    exit_code = ExitCode.NOT_FOUND
+
+
+def check_identity(what: str, value: str) -> str:
+    """Job ids, labels and snapshot names share one alphabet."""
+    if not _IDENTITY.fullmatch(value):
+        raise BadIdentityError(what=what, value=value)
+    return value
+
+
+def parse_labels(texts: Iterable[str]) -> dict[str, str]:
+    """Parse labels of the form `k=v`."""
+    labels = {}
+    for text in texts:
+        key, equals, value = text.partition("=")
+        if not equals:
+            raise UsageError(what=f"--label {text!r} is not of the form key=value")
+        labels[check_identity("label", key)] = check_identity("label value", value)
+    if len(labels) > MOST_LABELS:
+        raise LimitError("labels of a job", str(MOST_LABELS), str(len(labels)), "give fewer.")
+    return labels
+
+
+class JobState(Enum):
+    RUNNING = "running"
+    ENDED = "ended"
+    """It ended and its cw-init recorded how."""
+    LOST = "lost"
+    """Its cw-init left no status: it was killed, or the machine was restarted."""
+    ELSEWHERE = "elsewhere"
+    """It runs, but its pids mean nothing here: in another container, or around this command."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobRecord:
+    """What is known of a job's newest incarnation."""
+
+    id: str
+    incarnation: int
+    """0 as first started, one more after each restore or fresh start."""
+    command: list[str]
+    folder: str
+    log: str
+    status: str
+    """File that cw-init writes at the end of the job."""
+    init: int
+    init_starttime: int
+    root: int
+    """Pid of the job root inside its pid namespace."""
+    boot: str
+    started: str
+    """UTC, ISO 8601."""
+    user: str = ""
+    labels: dict[str, str] = field(default_factory=dict)
+    restored_from: str = ""
+    ends: float | None = None
+    """When its allocation ends, in seconds since 1970; None if its scheduler does not say."""
+    space: int = 0
+    """Inode of the pid namespace in which `init` counts; 0 in records of older versions."""
+    inside: int = 0
+    """Inode of the job's own pid namespace."""
+    owner: str = ""
+    """See :mod:`owners`; empty if `user` tells."""
+    standby: str = ""
+    """PID-STARTTIME of the cw-standby that stands for it in a container. That is `init` if it started it."""
+    former_addresses: dict[str, str] = field(default_factory=dict)
+    """As in `ClusterJob`, for a whole job in a container with a network of its own."""
+    start_findings: list[dict[str, Any]] = field(default_factory=list)
+    """What was found when this incarnation started: see :mod:`start_findings`."""
+
+    @property
+    def root_pid(self) -> int:
+        """Pid of the job root as we see it."""
+        return host_pid(self.init, self.root)
+
+
+@dataclass(frozen=True, slots=True)
+class JobView:
+    """A job and its state."""
+
+    record: JobRecord
+    state: JobState
+    exit_code: int | None = None
+    signal: int = 0
+
+    @property
+    def runs(self) -> bool:
+        """Whether it is running, even if not visible from here."""
+        return self.state in (JobState.RUNNING, JobState.ELSEWHERE)
+
+    def refuse_out_of_sight(self) -> None:
+        """:raises JobOutOfSightError, PartOfJobError: it runs, and nothing can be done to it from here."""
+        if self.state is JobState.ELSEWHERE:
+            around_us = (self.record.inside, self.record.boot) == (procfs.our_space(), procfs.boot_id())
+            raise (PartOfJobError if around_us else JobOutOfSightError)(job=self.record.id)
+
+    def describe(self) -> str:
+        if self.state is JobState.ENDED:
+            return f"ended by signal {self.signal}" if self.signal else f"ended with status {self.exit_code}"
+        return str(self.state.value)
+
+
+def now_text() -> str:
+    return datetime.now(UTC).isoformat(timespec="seconds")
+
+
+class JobStore:
+    """The jobs under a state directory, one folder each."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._jobs = state_dir / "jobs"
+        self.index = NodeIndex(state_dir, self._is_over)
+
+    def folder(self, job: str) -> Path:
+        return self._jobs / check_identity("job id", job)
+
+    def lock_path(self, job: str) -> Path:
+        return self.folder(job) / "lock"
+
+    def find(self, job: str) -> JobView:
+        """:raises JobNotFoundError: no such job was ever started here."""
+        record = read_typed(self.folder(job) / "job.json", JobRecord)
+        if record is None:
+            raise JobNotFoundError(job=job)
+        return view_of(record)
+
+    def knows(self, job: str) -> bool:
+        """Whether a job of that id was ever started here."""
+        return (self.folder(job) / "job.json").exists()
+
+    def running(self, job: str) -> JobRecord:
+        """The record of a job that runs.
+
+        :raises JobNotRunningError: it does not.
+        :raises JobIsRestoredError: not yet.
+        :raises JobOutOfSightError, PartOfJobError: it is running out of reach.
+        """
+        runs = self.knows(job) and self.find(job).runs
+        if not runs and (operation := running_restore(self._jobs.parent, job)):
+            raise JobIsRestoredError(job=job, operation=operation)
+        view = self.find(job)
+        view.refuse_out_of_sight()
+        if view.state is not JobState.RUNNING:
+            raise JobNotRunningError(job=job, state=view.describe())
+        return view.record
+
+    def refuse_if_running(self, job: str) -> None:
+        """Two incarnations of one job would write to the same files.
+
+        :raises JobRunsError, JobOutOfSightError, PartOfJobError: it runs.
+        """
+        with suppress(JobNotFoundError):
+            view = self.find(job)
+            view.refuse_out_of_sight()
+            if view.state is JobState.RUNNING:
+                raise JobRunsError(job=job, incarnation=view.record.incarnation, pid=view.record.init)
+
+    def names(self) -> list[str]:
+        """The names of all jobs ever started here. Costs as much as the node's history."""
+        return sorted(folder.name for folder in self._jobs.iterdir()) if self._jobs.is_dir() else []
+
+    def all(self) -> list[JobView]:
+        return list(readable(self.names(), self.find))
+
+    def all_running(self, tell: Callable[[str], None] = lambda _: None) -> list[JobView]:
+        """The jobs that run. Ended ones cost nothing.
+
+        :param tell: gets the error of each damaged record.
+        """
+        entries = self.index.jobs()
+        found = {view.record.id: view for view in readable(entries, self.find, tell) if view.runs}
+        for job in entries.keys() - found.keys():
+            self.index.drop_if_over(job, entries[job])
+        return list(found.values())
+
+    def _is_over(self, job: str) -> bool:
+        """Whether a job has certainly ended, whoever owns it, and no move has left work for the agent."""
+        if not _IDENTITY.fullmatch(job):
+            return True
+        try:
+            view = JobStore.find(self, job)
+            record = view.record
+            lost = view.state is JobState.LOST and is_gone(Path(record.status), record.boot, record.space)
+            if not (lost or view.state is JobState.ENDED):
+                return False
+        except JobNotFoundError:
+            pass
+        except Exception:  # a damaged record may have any shape
+            return False
+        if self._jobs.parent.parent.name != "trees":
+            return True
+        from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT, PROMISE  # it imports us
+
+        # The lock first: its holder may yet write these files.
+        busy = is_held(self.lock_path(job))
+        return not (busy or any((self.folder(job) / name).exists() for name in (PROMISE, FOOTPRINT)))
+
+    def next_incarnation(self, job: str, least: int = 0) -> tuple[int, Path]:
+        """Number and new folder for another incarnation of a job that does not run.
+
+        :param least: the number is not below this one.
+        :raises JobRunsError: it is running.
+        """
+        from cw_snapshot.snapshot.files.records import OLD_COPIES  # `ps` can do without
+
+        self.refuse_if_running(job)
+        self.index.before_start(job)
+        for copies in self.folder(job).glob(f"*/{OLD_COPIES}"):  # snapshots have their own
+            shutil.rmtree(copies, ignore_errors=True)
+        incarnation = self.free_incarnation(job, least)
+        return incarnation, make_private(self.folder(job) / str(incarnation))
+
+    def free_incarnation(self, job: str, least: int) -> int:
+        """The first number from `least` on that no earlier incarnation, or failed start, has used."""
+        incarnation = least
+        with suppress(JobNotFoundError):
+            incarnation = max(least, self.find(job).record.incarnation + 1)
+        while (self.folder(job) / str(incarnation)).exists():
+            incarnation += 1
+        return incarnation
+
+    def save(self, record: JobRecord) -> None:
+        make_private(self.folder(record.id))
+        with self.index.adding(record.id):
+            write_json(self.folder(record.id) / "job.json", asdict(record))
+
+    def forget(self, job: str) -> None:
+        """Remove a job's record, but not its logs."""
+        (self.folder(job) / "job.json").unlink(missing_ok=True)
+
+
+def readable(
+    names: Iterable[str], find: Callable[[str], T], tell: Callable[[str], None] = lambda _: None
+) -> Iterator[T]:
+    """Read the records of some jobs. A damaged one is reported and does not hide the others."""
+    for name in names:
+        try:
+            yield find(name)
+        except JobNotFoundError:
+            continue
+        except CwError as error:
+            tell(f"job {name}: {error.message}")
+        except Exception as error:  # a damaged record may have any shape
+            tell(f"job {name}: {type(error).__name__}: {error}")
+
+
+def tree_store(state_dir: Path, tree: int) -> JobStore:
+    """The store for one tree number of multi-node jobs. A node may hold several trees of a job."""
+    return JobStore(state_dir / "trees" / str(tree))
+
+
+def tree_stores(state_dir: Path) -> dict[int, JobStore]:
+    """All of them, by number."""
+    folder = state_dir / "trees"
+    names = [entry.name for entry in folder.iterdir()] if folder.is_dir() else []
+    return {tree: tree_store(state_dir, tree) for tree in sorted(map(int, filter(str.isdecimal, names)))}
+
+
+def new_record(
+    job: str,
+    incarnation: int,
+    launched: Launched,
+    *,
+    root: int,
+    command: list[str],
+    folder: Path | str,
+    log: Path | str,
+    status: Path,
+    user: str = "",
+    labels: Mapping[str, str] | None = None,
+    restored_from: str = "",
+    ends: float | None = None,
+    owner: str = "",
+    standby: str = "",
+    start_findings: Iterable[dict[str, Any]] = (),
+) -> JobRecord:
+    """The record of a tree that was just started."""
+    return JobRecord(
+        id=job,
+        incarnation=incarnation,
+        command=command,
+        folder=str(folder),
+        log=str(log),
+        status=str(status),
+        init=launched.init,
+        init_starttime=launched.init_starttime,
+        root=root,
+        boot=procfs.boot_id(),
+        started=now_text(),
+        user=user,
+        labels=dict(labels or {}),
+        restored_from=restored_from,
+        ends=ends,
+        space=procfs.our_space(),
+        inside=space_of(launched.init),
+        owner=owner,
+        standby=standby,
+        start_findings=list(start_findings),
+    )
+
+
+def view_of(record: JobRecord) -> JobView:
+    """The state of this incarnation, now."""
+    status = Path(record.status)
+    # Whether it runs is asked first: a job that ends in between has written its status by then.
+    if lives(record.init, record.init_starttime, record.boot, record.space):
+        state = JobState.RUNNING
+    else:
+        state = JobState.ELSEWHERE if lives_out_of_sight(status, Path(record.log)) else JobState.LOST
+    ended = read_json(status)
+    if ended is None:
+        return JobView(record, state)
+    try:
+        return JobView(record, JobState.ENDED, int(ended["exit_code"]), int(ended["signal"]))
+    except (KeyError, TypeError, ValueError) as error:
+        raise StateDamagedError(path=status, why=repr(error)) from error
+
+
+def discard_incarnation(folder: Path) -> None:
+    """Remove the folder of an incarnation that never ran."""
+    with suppress(OSError):
+        for name in ("status.json", RUNNING_LOCK):
+            (folder / name).unlink(missing_ok=True)
+        folder.rmdir()
+
+
+def to_json(view: JobView) -> dict[str, Any]:
+    """A job as `ps --json` shows it."""
+    return {
+        **asdict(view.record),
+        "state": view.state.value,
+        "exit_code": view.exit_code,
+        "signal": view.signal,
+    }

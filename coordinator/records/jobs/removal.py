@@ -1,0 +1,153 @@
+"""Removing ended jobs from a node: their records and logs, never their snapshots."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobs
+from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT, PROMISE
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, tree_stores
+from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
+from cw_snapshot.coordinator.records.owners import of_uid, owner_of
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import BusyError, exclusive
+from cw_snapshot.coordinator.trusted_paths import warn
+from cw_snapshot.errors import CwError, ExitCode
+
+_SWEEP_EVERY = timedelta(hours=1)
+_SWEEP_PARTS = 20
+"""A sweep works for one of so many parts of its time, so that the process keeps answering."""
+
+
+class JobNotEndedError(CwError):
+    """Job {job} still runs; it was not removed.
+
+    Fix: `cw-snapshot stop {job}` first.
+    """
+
+    code = "job-not-ended"
+    exit_code = ExitCode.REFUSED
+
+
+def _stores(state_dir: Path) -> list[JobStore]:
+    return [JobStore(state_dir), *tree_stores(state_dir).values()]
+
+
+def holders(state_dir: Path, job: str, uid: int | None) -> list[JobStore]:
+    """The stores of this node that know the job, whole or as trees. For a user, only as theirs."""
+    known = [store for store in _stores(state_dir) if store.knows(job)]
+    return [store for store in known if uid is None or owner_of(store.find(job).record) == of_uid(uid)]
+
+
+def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | None = None) -> bool:
+    """Remove all that this node has of a job. Returns whether it had any.
+
+    :param uid: of the ordinary user who asks.
+    :param ended_before: leave it if it ended later, in seconds since 1970.
+    :raises JobNotEndedError, JobIsRestoredError, BusyError: it is in use.
+    """
+    with ExitStack() as locks:
+        locked = holders(state_dir, job, uid)
+        for store in locked:
+            locks.enter_context(exclusive(store.lock_path(job), job))
+        records = [(store, store.find(job).record) for store in locked]
+        records = [(s, record) for s, record in records if uid is None or owner_of(record) == of_uid(uid)]
+        if not records or (ended_before and any(_end_of(record) > ended_before for _, record in records)):
+            return False
+        if operation := running_restore(state_dir, job):
+            raise JobIsRestoredError(job=job, operation=operation)
+        # The record may be that of an earlier stay here, while the only copy of a tree waits for its verdict.
+        if any((store.folder(job) / name).exists() for store in locked for name in (PROMISE, FOOTPRINT)):
+            fix = f"`cw-snapshot migrate {job} --settle`, where the job was started, finishes it"
+            raise BusyError(job=job, evidence=[f"a move is not settled on this node; {fix}"])
+        # A restored job writes to the log of its first start, which may be in another store's folder.
+        if any(store.find(job).runs for store in holders(state_dir, job, None)):
+            raise JobNotEndedError(job=job)
+        for store, record in records:
+            _clear(store, record, uid)
+    return True
+
+
+def _clear(store: JobStore, record: JobRecord, uid: int | None) -> None:
+    """The record goes after the logs, so that a removal that was killed can be repeated."""
+    folder = store.folder(record.id)
+    for own in [entry for entry in folder.iterdir() if entry.is_dir()]:
+        if uid is None or own == Path(record.status).parent or not _is_anothers(own, uid):
+            shutil.rmtree(own)
+    store.forget(record.id)
+    for rest in [entry for entry in folder.iterdir() if not entry.is_dir()]:
+        rest.unlink(missing_ok=True)
+    with suppress(OSError):
+        folder.rmdir()
+
+
+def _is_anothers(incarnation: Path, uid: int) -> bool:
+    """Root may have given the id of somebody else's job to this user."""
+    with suppress(FileNotFoundError):
+        return (incarnation / "output.log").lstat().st_uid != uid
+    return False
+
+
+def _end_of(record: JobRecord) -> float:
+    """When a job ended; for a lost one, its last sign of life."""
+    times = [0.0]
+    for path in (record.status, record.log, Path(record.status).parent):
+        with suppress(OSError):
+            times.append(Path(path).stat().st_mtime)
+    return max(times)
+
+
+def answer(node: str, settings: Settings, question: Mapping[str, Any]) -> dict[str, bool]:
+    """The agent's topic `remove`. Question: `job`; `who`, added by the agent. Answer: `removed`."""
+    job, uid = question["job"], caller_context.ordinary_user(question["who"])
+    if not holders(settings.state_dir, job, uid):
+        return {"removed": False}
+    with audit.action(settings, "remove", job=job, nodes=[node], who=question["who"]):
+        return {"removed": remove(settings.state_dir, job, uid)}
+
+
+def expire(settings: Settings, before: float) -> Iterator[None]:
+    """Remove the jobs that ended before a time. Yields after each job that it has looked at."""
+    who = {"via": "keep_ended_jobs_for"}
+    for store in _stores(settings.state_dir):
+        for job in store.names():
+            with suppress(CwError, OSError):  # in use or damaged: the next sweep tries again
+                if not (view := store.find(job)).runs and _end_of(view.record) < before:
+                    with audit.action(settings, "remove", job=job, owner=owner_of(view.record), who=who):
+                        remove(settings.state_dir, job, None, before)
+            yield
+    jobs = ClusterJobs(settings.state_dir)
+    for job in jobs.names():
+        with suppress(CwError, OSError):
+            if jobs.stopped_before(job, before):
+                with audit.action(settings, "remove", job=job, who=who), jobs.alone(job):
+                    if jobs.stopped_before(job, before):
+                        jobs.forget(job)
+        yield
+
+
+def expire_in_background(settings: Settings) -> None:
+    """Apply `keep_ended_jobs_for`, if it is set, for as long as this process lives."""
+
+    def sweep(age: timedelta) -> None:
+        while True:
+            began = time.thread_time()
+            try:
+                for _ in expire(settings, time.time() - age.total_seconds()):
+                    time.sleep((time.thread_time() - began) * _SWEEP_PARTS)
+                    began = time.thread_time()
+            except (OSError, ValueError) as error:
+                warn(f"ended jobs could not be listed: {error}")
+            time.sleep(max(1, min(age, _SWEEP_EVERY).total_seconds()))
+
+    if age := settings.keep_ended_jobs_for:
+        threading.Thread(target=sweep, args=(age,), name="expire", daemon=True).start()

@@ -1,0 +1,139 @@
+"""Containers that wait for a job, in the state directory of their node (docs/internals/standby.md)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, check_identity
+from cw_snapshot.coordinator.records.liveness import lives
+from cw_snapshot.coordinator.state import make_private, read_json, write_json
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from cw_snapshot.snapshot.kernel import procfs
+
+SAVED = "saved"
+"""File beside a job's status: `take --stop` has ended it."""
+
+
+def process_key(pid: int, starttime: int) -> str:
+    """Names one process of this boot."""
+    return f"{pid}-{starttime}"
+
+
+def builds_registry(state_dir: Path) -> Path:
+    """Where agents record their standby folders, and who needs which build of our libraries there."""
+    return state_dir / "standbys" / "builds"
+
+
+def note_saved(record: JobRecord) -> None:
+    """Before `take --stop` kills a job, let its standby learn why."""
+    if record.standby:
+        with suppress(OSError):  # a full disk only costs the exit status
+            Path(record.status).with_name(SAVED).touch()
+
+
+def container_log(folder: Path) -> Path:
+    """Write the log of an incarnation whose output goes to its container."""
+    path = folder / "output.log"
+    path.write_text(
+        "This job's output is in its container's log: `kubectl logs`, `podman logs`, or srun's.\n"
+    )
+    return path
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A container that is to get one tree."""
+
+    placeholder: Placeholder
+    owner: str
+    interfaces: dict[str, list[str]] | None
+    """Its addresses by interface; None if it uses its node's network."""
+    labels: dict[str, str] = field(default_factory=dict)
+    ends: float | None = None
+    """As in `JobRecord`."""
+
+    @property
+    def key(self) -> str:
+        return process_key(self.placeholder.pid, self.placeholder.starttime)
+
+
+@dataclass(frozen=True, slots=True)
+class Standby:
+    """A cw-standby that asks for tree number `tree` of `trees`."""
+
+    job: str
+    tree: int
+    trees: int
+    node: str
+    target: Target
+    findings: list[dict[str, Any]] = field(default_factory=list)
+    """About a start in its container: see :mod:`start_findings`."""
+    connects_early: bool = False
+    """Its agent can set NCCL_RUNTIME_CONNECT=0. Ranks that differ in that hang, so all trees do or none."""
+
+    @classmethod
+    def from_json(cls, told: Mapping[str, Any]) -> Standby:
+        target = {**told["target"], "placeholder": Placeholder(**told["target"]["placeholder"])}
+        findings = told.get("findings", [])  # older agents look for none
+        early = told.get("connects_early", False)
+        return cls(told["job"], told["tree"], told["trees"], told["node"], Target(**target), findings, early)
+
+
+class Standbys:
+    """Every file is named after a process, and means nothing once that has exited."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._folder = state_dir / "standbys" / procfs.boot_id()
+
+    def bind(self, init: int, job: str) -> str:
+        """Tie a container, named by its first process, to the first job it asks for. Returns that job."""
+        for old in make_private(self._folder).glob("[0-9]*"):
+            if not _lives(old):
+                old.unlink(missing_ok=True)
+        path = self._path(init, "job")
+        with suppress(FileExistsError):
+            path.symlink_to(job)  # atomic, with its content
+        return str(path.readlink())
+
+    @contextmanager
+    def announced(self, standby: Standby) -> Iterator[None]:
+        """Let others find a standby for as long as this process attends to it."""
+        path = self._path(os.getpid(), "json")
+        write_json(path, asdict(standby), durable=False)
+        try:
+            yield
+        finally:
+            path.unlink()
+
+    def waiting(self, job: str) -> list[Standby]:
+        found = (read_json(path) for path in sorted(self._folder.glob("[0-9]*.json")) if _lives(path))
+        return [Standby.from_json(told) for told in found if told and told["job"] == job]
+
+    def answer(self, key: str, answer: Mapping[str, Any]) -> None:
+        """Leave the answer of a job's lead for a standby."""
+        write_json(self._folder / f"{check_identity('standby', key)}.answer", answer, durable=False)
+
+    def take_answer(self, key: str) -> dict[str, Any] | None:
+        path = self._folder / f"{key}.answer"
+        answer: dict[str, Any] | None = read_json(path)
+        if answer is not None:
+            path.unlink()
+        return answer
+
+    def _path(self, pid: int, kind: str) -> Path:
+        return self._folder / f"{process_key(pid, procfs.read_stat(pid).starttime)}.{kind}"
+
+
+def _lives(path: Path) -> bool:
+    return pid_of(path.stem) is not None
+
+
+def pid_of(key: str) -> int | None:
+    """The pid in a :func:`process_key`, if that process is still running."""
+    pid, starttime = map(int, key.split("-"))
+    return pid if lives(pid, starttime, procfs.boot_id()) else None

@@ -1,0 +1,116 @@
+"""The job records as one ordinary user sees them: other owners' jobs don't exist.
+
+Each read checks the owner. So the record that an operation acts on is one that was checked, even if the job's
+id passes to another owner meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs, JobRecords
+from cw_snapshot.coordinator.records.jobs.ids import is_shared
+from cw_snapshot.coordinator.records.jobs.local import (
+    JobNotFoundError,
+    JobStore,
+    JobView,
+    readable,
+    tree_store,
+    tree_stores,
+)
+from cw_snapshot.coordinator.records.owners import of_uid, owner_of
+from cw_snapshot.errors import CwError, ExitCode
+
+
+class JobIdTakenError(CwError):
+    """The job id {job} has passed to another owner.
+
+    Fix: start a new job under another id. To restore this one, ask an administrator.
+    """
+
+    code = "job-id-taken"
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+def keeps_id(job: JobView | ClusterJob, claimant: str) -> bool:
+    """Whether a job keeps its id from an owner. It does even after its end, unless the two share it."""
+    if isinstance(job, JobView):
+        name, owner, over = job.record.id, owner_of(job.record), not job.runs
+    else:
+        name, owner, over = job.id, owner_of(job), job.stopped or job.stop_asked
+    return owner != claimant and not (over and is_shared(name, owner, claimant))
+
+
+class _OwnClusterJobs(ClusterJobs):
+    def __init__(self, state_dir: Path, owner: str) -> None:
+        super().__init__(state_dir)
+        self._owner = owner
+
+    def find(self, job: str) -> ClusterJob | None:
+        found = super().find(job)
+        return found if found and owner_of(found) == self._owner else None
+
+    def names(self) -> list[str]:
+        return [job.id for job in readable(super().names(), self.find, lambda _: None) if job]
+
+    def active(self, tell: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
+        return super().active()  # a damaged record may be anybody's
+
+    def refuse_foreign(self, job: str) -> None:
+        if (found := super().find(job)) and keeps_id(found, self._owner):
+            raise JobIdTakenError(job=job)
+
+    def save(self, record: ClusterJob) -> None:
+        self.refuse_foreign(record.id)
+        super().save(record)
+
+
+class OwnJobs(JobRecords):
+    """The jobs of one uid."""
+
+    cluster: _OwnClusterJobs
+
+    def __init__(self, state_dir: Path, uid: int) -> None:
+        super().__init__(state_dir)
+        self._owner = of_uid(uid)
+        self.cluster = _OwnClusterJobs(state_dir, self._owner)
+
+    def find(self, job: str) -> JobView:
+        view = super().find(job)
+        if owner_of(view.record) != self._owner:
+            raise JobNotFoundError(job=job)
+        return view
+
+    def knows(self, job: str) -> bool:
+        return any(readable([job], self.find, lambda _: None))
+
+    def all(self) -> list[JobView]:
+        return list(readable(super().names(), self.find, lambda _: None))
+
+    def all_running(self, tell: Callable[[str], None] = lambda _: None) -> list[JobView]:
+        return super().all_running()  # a damaged record may be anybody's
+
+    def names(self) -> list[str]:
+        return [view.record.id for view in self.all()]
+
+    def refuse_if_running(self, job: str) -> None:
+        """Every start and restore calls this under the job's lock.
+
+        :raises JobIdTakenError: the id is another owner's: see :func:`keeps_id`.
+        """
+        if super().knows(job) and keeps_id(super().find(job), self._owner):
+            raise JobIdTakenError(job=job)
+        self.cluster.refuse_foreign(job)
+        super().refuse_if_running(job)
+
+
+def running_jobs_of(state_dir: Path, owner: str) -> set[str]:
+    """The jobs of one owner that run on this node, wholly or in part."""
+    stores = (JobStore(state_dir), *tree_stores(state_dir).values())
+    return {v.record.id for store in stores for v in store.all_running() if owner_of(v.record) == owner}
+
+
+def trees_for(state_dir: Path, tree: int, uid: int | None) -> JobStore:
+    """:func:`tree_store` as a user sees it; all of it for None."""
+    return tree_store(state_dir, tree) if uid is None else OwnJobs(state_dir / "trees" / str(tree), uid)

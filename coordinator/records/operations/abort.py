@@ -1,0 +1,202 @@
+"""Aborting or waiting for a running operation through its command, which releases the job."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.records.liveness import lives
+from cw_snapshot.coordinator.records.operation_records import (
+    DIED,
+    ELSEWHERE,
+    RUNNING,
+    by_age,
+    is_part,
+    read_progress,
+    read_record,
+    standing,
+)
+from cw_snapshot.errors import CwError, ExitCode
+
+_POLL = timedelta(milliseconds=200)
+_GO_AWAY = timedelta(seconds=5)
+"""A command reports and exits when its operation ends; a program that uses us as a library does not."""
+
+
+class OperationEndedError(CwError):
+    """Operation {operation} has ended already: {outcome}.
+
+    Fix: there is nothing to abort; `cw-snapshot status --all` lists all operations.
+    """
+
+    code = "operation-ended"
+    exit_code = ExitCode.REFUSED
+
+
+class AbortedTooLateError(CwError):
+    """It is too late to abort operation {operation}: it has succeeded.
+
+    Fix: you can undo it: `cw-snapshot rm` deletes a snapshot, `cw-snapshot stop` ends a job.
+    """
+
+    code = "aborted-too-late"
+    exit_code = ExitCode.REFUSED
+
+
+class OperationElsewhereError(CwError):
+    """Operation {operation} started on {host} and is visible only there.
+
+    Fix: run this command on {host}.
+    """
+
+    code = "operation-elsewhere"
+    exit_code = ExitCode.REFUSED
+
+
+class OperationPartError(CwError):
+    """{operation} is a node's part of operation {whole}, which has its own command.
+
+    Fix: name {whole}, on the machine where its command runs.
+    """
+
+    code = "operation-part"
+    exit_code = ExitCode.REFUSED
+
+
+class OperationDiedError(CwError):
+    """The command of operation {operation} died without recording an outcome{phase}. {state}
+
+    Fix: `cw-snapshot doctor` shows leftovers on this machine, and `doctor --fix` cleans them up. An agent
+    does the same when it starts.
+    """
+
+    code = "operation-died"
+    exit_code = ExitCode.ABORTED
+
+
+_STATE = {
+    "take": "Guards and agents resume its job. There is no snapshot, unless `list` shows it.",
+    "restore": "Guards and agents kill what it started, unless the whole job had resumed: check `ps`.",
+    "migrate": "Its job resumes on the old nodes or on the new ones: `ps` shows which.",
+}
+
+
+def ended_in(record: dict[str, Any]) -> str:
+    """The outcome of a finished operation, as readable text."""
+    if record["outcome"] == "ok":
+        return "it succeeded"
+    return f"{record['outcome']}, exit code {record.get('exit_code', '?')}"
+
+
+@contextmanager
+def _command_of(folder: Path) -> Iterator[tuple[int, bool]]:
+    """A pidfd of the command that runs an operation, and whether it runs. When it does not, the operation
+    has ended.
+
+    :raises OperationElsewhereError, OperationPartError, OperationDiedError: it can't be reached.
+    """
+    record = read_record(folder)
+    if is_part(folder.name):
+        raise OperationPartError(operation=folder.name, whole=folder.name.partition(".")[0])
+    fd = -1
+    if standing(record) == RUNNING:
+        command = record["command"]
+        try:
+            fd = os.pidfd_open(command["pid"])
+        except ProcessLookupError:
+            fd = -1
+        # Open the pidfd before checking, so that it refers to the process we check.
+        if fd >= 0 and not lives(**command):
+            os.close(fd)
+            fd = -1
+    try:
+        if fd < 0:
+            _outcome(folder)
+        yield fd, fd >= 0
+    finally:
+        if fd >= 0:
+            os.close(fd)
+
+
+def _outcome(folder: Path) -> dict[str, Any]:
+    """The record of an operation that has ended.
+
+    :raises OperationElsewhereError, OperationDiedError: it has not, and its command is not here.
+    """
+    record = read_record(folder)
+    stands = standing(record)
+    if stands == ELSEWHERE:
+        raise OperationElsewhereError(operation=folder.name, host=record["who"]["host"])
+    if stands in (DIED, RUNNING, "unknown"):
+        phase = read_progress(folder).get("phase")
+        raise OperationDiedError(
+            operation=folder.name,
+            phase=f", in phase {phase}" if phase else "",
+            state=_STATE.get(str(record.get("kind")), ""),
+            evidence=[f"pid {record.get('command', {}).get('pid', '?')}"],
+        )
+    return record
+
+
+def abort(folder: Path) -> dict[str, Any]:
+    """Signal the command of an operation, wait until it has ended; returns its record.
+
+    :raises OperationEndedError, AbortedTooLateError: there is nothing to abort any more.
+    :raises OperationElsewhereError, OperationPartError, OperationDiedError: its command can't be reached.
+    """
+    with _command_of(folder) as (command, runs):
+        if not runs:
+            raise OperationEndedError(operation=folder.name, outcome=ended_in(read_record(folder)))
+        with suppress(ProcessLookupError):  # it is already exiting
+            signal.pidfd_send_signal(command, signal.SIGTERM)
+        _await(folder, command)
+    record = _outcome(folder)
+    if record["outcome"] == "ok":
+        raise AbortedTooLateError(operation=folder.name)
+    return record
+
+
+def end_takes_and_moves(state_dir: Path, job: str, patience: timedelta) -> list[str]:
+    """Abort those of a job, and kill commands that need longer than `patience`. Returns the operations."""
+    ended = []
+    for folder in by_age(state_dir):
+        record = {} if is_part(folder.name) else read_record(folder)
+        if record.get("job") == job and record["kind"] in ("take", "migrate") and standing(record) == RUNNING:
+            ended.append(folder.name)
+            with suppress(OperationDiedError, ProcessLookupError), _command_of(folder) as (command, runs):
+                for number, limit in ((signal.SIGTERM, patience), (signal.SIGKILL, _GO_AWAY)) if runs else ():
+                    signal.pidfd_send_signal(command, number)
+                    gone = select.poll()
+                    gone.register(command, select.POLLIN)
+                    gone.poll(limit.total_seconds() * 1e3)
+    return ended
+
+
+def wait(folder: Path) -> dict[str, Any]:
+    """Wait until an operation has ended; returns its record.
+
+    :raises OperationElsewhereError, OperationPartError, OperationDiedError: its command can't be reached.
+    """
+    with _command_of(folder) as (command, runs):
+        if runs:
+            _await(folder, command)
+    return _outcome(folder)
+
+
+def _await(folder: Path, command: int) -> None:
+    """Wait until the command exits, or until it has outlived its operation."""
+    gone = select.poll()
+    gone.register(command, select.POLLIN)
+    ended: float | None = None
+    while not gone.poll(_POLL.total_seconds() * 1e3):
+        if ended is None and standing(read_record(folder)) != RUNNING:
+            ended = time.monotonic()
+        if ended is not None and time.monotonic() > ended + _GO_AWAY.total_seconds():
+            return

@@ -1,0 +1,211 @@
+"""Recording an operation while it happens: who, when, what, progress, outcome, and logs when it failed.
+
+Reading the records: :mod:`operation_records`. Format: docs/internals/operations.md.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import shutil
+import stat
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs.local import now_text
+from cw_snapshot.coordinator.records.operation_records import (
+    PROGRESS,
+    RECORD,
+    RECOVERABLE,
+    RUNNING,
+    folder_of,
+    host,
+)
+from cw_snapshot.coordinator.records.operations.expiry import forget_old
+from cw_snapshot.coordinator.records.operations.progress import ProgressFile
+from cw_snapshot.coordinator.records.requester import who
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import NoStateDirError, make_private, write_json
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import procfs
+
+
+@dataclass(slots=True)
+class Operation:
+    """One take or restore under way."""
+
+    id: str
+    kind: str
+    job: str
+    folder: Path
+    """Holds the record, and the logs after a failure."""
+    result: dict[str, Any] = field(default_factory=dict)
+    unwritten: str = ""
+    """Why the record of the outcome could not be written; empty when it was."""
+    failure: BaseException | None = None
+    """For the audit trail: what a node's part reported to the coordinator instead of raising it."""
+    node: str = field(default_factory=host)
+    """The node of a single-node operation."""
+    _progress: ProgressFile = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._progress = ProgressFile(self.folder / PROGRESS)
+
+    def phase(self, name: str) -> None:
+        """Publish the start of a phase to readers of the record. Fast, and never raises."""
+        self._progress.phase(name)
+
+    def progress(self, done: int, total: int, node: str | None = None) -> None:
+        """Publish how many bytes of a phase a node has completed."""
+        self._progress.done(node or self.node, done, total)
+
+    def recoverable(self, snapshot: str, seconds: float) -> None:
+        """Publish that a take has become recoverable. Never raises."""
+        with suppress(OSError):
+            told = {"snapshot": snapshot, "seconds": seconds, "at": now_text()}
+            write_json(self.folder / RECOVERABLE, told, durable=False)
+
+    def keep_log(self, log: Path | None, error: BaseException | None) -> None:
+        """Save criu's log from the work folder, if there is one yet, and name it in the error.
+
+        Never raises, because the caller still has to resume the job.
+        """
+        try:
+            if log is None:
+                return
+            with open_log(log) as source, (self.folder / log.name).open("wb") as target:
+                os.fchmod(target.fileno(), 0o600)
+                shutil.copyfileobj(source, target)
+            told = f"criu's log: {self.folder / log.name}"
+        except FileNotFoundError:
+            return
+        except OSError as failure:
+            told = f"criu's log could not be kept: {failure}"
+        if isinstance(error, CwError):
+            error.evidence.append(told)
+
+
+def open_log(path: Path) -> BinaryIO:
+    """Open a log that its writer may have replaced by anything.
+
+    :raises OSError: it is not a regular file.
+    """
+    fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+    if not stat.S_ISREG(os.fstat(fd).st_mode):
+        os.close(fd)
+        raise OSError(errno.EINVAL, "is no plain file", str(path))
+    return os.fdopen(fd, "rb")
+
+
+def new_name(kind: str) -> str:
+    """Name of a new operation: the time plus a random suffix."""
+    return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{kind}-{secrets.token_hex(4)}"
+
+
+@contextmanager
+def operation(
+    settings: Settings,
+    kind: str,
+    job: str,
+    details: Mapping[str, Any],
+    *,
+    nodes: Sequence[str] | None = None,
+    name: str | None = None,
+) -> Iterator[Operation]:
+    """Record an operation from its beginning to its outcome.
+
+    :param details: the request: the command's `options` and any related fields.
+    :param nodes: the nodes it runs on; None for this one.
+    :param name: the name of an operation started elsewhere; None for a new one.
+    """
+    name = name or new_name(kind)
+    what = {key: details[key] for key in ("owner", "snapshot", "repository", "options") if key in details}
+    trail = audit.action(settings, kind, id=name, job=job, nodes=nodes or [host()], **what)
+    with (
+        nullcontext(what) if kind == "plan" else trail as line,
+        _recorded(settings, kind, job, details, nodes, name) as op,
+    ):
+        try:
+            yield op
+        finally:
+            if op.result.get("snapshot"):
+                line["snapshot"] = op.result["snapshot"]
+            if op.failure:
+                line |= audit.outcome_of(op.failure)
+
+
+@contextmanager
+def _recorded(
+    settings: Settings,
+    kind: str,
+    job: str,
+    details: Mapping[str, Any],
+    nodes: Sequence[str] | None,
+    name: str,
+) -> Iterator[Operation]:
+    folder = make_private(folder_of(settings.state_dir) / name)
+    op = Operation(name, kind, job, folder)
+    record: dict[str, Any] = {
+        "schema": "cw-snapshot/operation/1",
+        "id": name,
+        "kind": kind,
+        "job": job,
+        "nodes": [op.node] if nodes is None else list(nodes),
+        "who": who() | {"host": host()},  # where the pid below counts
+        "begun": now_text(),
+        "outcome": RUNNING,
+        "command": {
+            "pid": os.getpid(),
+            "starttime": procfs.read_stat(os.getpid()).starttime,
+            "boot": procfs.boot_id(),
+            "space": procfs.our_space(),
+        },
+        **details,
+    }
+    forget_old(settings.state_dir, settings.keep_operations, settings.keep_operations_for)  # may make room
+    try:
+        write_json(folder / RECORD, record)
+    except OSError as error:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise NoStateDirError(path=settings.state_dir, why=error.strerror) from error
+    try:
+        yield op
+    except BaseException as error:
+        record["outcome"] = error.code if isinstance(error, CwError) else type(error).__name__
+        record["exit_code"] = _exit_code(error)
+        record["message"] = error.message if isinstance(error, CwError) else str(error)
+        record["evidence"] = error.evidence if isinstance(error, CwError) else []
+        record["fix"] = error.fix if isinstance(error, CwError) else ""
+        _write_outcome(op, record)
+        if op.unwritten and isinstance(error, CwError):
+            error.evidence.append(op.unwritten)
+        raise
+    record["outcome"] = "ok"
+    record["exit_code"] = int(ExitCode.OK)
+    _write_outcome(op, record)
+
+
+def _exit_code(error: BaseException) -> int:
+    """The command's exit code."""
+    if isinstance(error, CwError):
+        return int(error.exit_code)
+    return int(ExitCode.ABORTED if isinstance(error, KeyboardInterrupt) else ExitCode.INTERNAL)
+
+
+def _write_outcome(op: Operation, record: dict[str, Any]) -> None:
+    """Write the final record. The operation's result stands even if this fails."""
+    record["ended"] = now_text()
+    record["phase"] = op._progress.phase_name
+    record["result"] = op.result
+    path = op.folder / RECORD
+    try:
+        write_json(path, record)
+    except OSError as error:
+        op.unwritten = f"the outcome could not be recorded in {path}: {error.strerror}"
+    op._progress.close(remove=not op.unwritten)

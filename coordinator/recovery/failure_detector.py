@@ -1,0 +1,157 @@
+"""Finding out what a job has lost, and waiting for proof that its silent nodes are dead."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+
+from cw_snapshot.coordinator.cluster import leases
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.interrupted_migration import MoveUndecidedError, located
+from cw_snapshot.coordinator.cluster.recoverable import sources
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.lease_rules import majority
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.recovery.lost_trees import Loss, assess, is_outdated, reconstruct
+from cw_snapshot.coordinator.recovery.node_survey import Census, census, undecided
+from cw_snapshot.coordinator.schedulers import scheduler_of
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError, ExitCode
+
+BY_LEASE = "lease"
+
+
+class DeathUnprovenError(CwError):
+    """Job {job} may still run on {nodes}: there is no answer, and no proof of death. Nothing was changed.
+
+    Fix: bring back the agent there. If you know that it is off: `cw-snapshot recover {job} {options}`.
+    """
+
+    code = "death-unproven"
+    exit_code = ExitCode.REFUSED
+
+
+@dataclass(frozen=True, slots=True)
+class Inquest:
+    """What is known about a job's nodes."""
+
+    loss: Loss
+    census: Census
+    proofs: dict[str, str]
+    """For each suspect: `scheduler`, `assumed`, or `lease`, which holds only after the job is fenced."""
+    lease: leases.Standing | None
+    at: float = field(default_factory=time.time)
+
+
+@dataclass(slots=True)
+class Coroner:
+    """Changes nothing, except that it settles a move whose command has died."""
+
+    job: str
+    jobs: ClusterJobs
+    cluster: Cluster
+    settings: Settings
+    assume_dead: Collection[str]
+    broken: Collection[str]
+    tell: Callable[[str], None]
+
+    def wait_for_proof(self, limit: timedelta) -> Inquest:
+        """Ask until every silent node of the job has answered or is proven dead.
+
+        :raises DeathUnprovenError: that has not happened within `limit`.
+        """
+        begun, told = time.monotonic(), ""
+        while True:
+            found = self._look(time.monotonic() - begun)
+            if not (open_ := [node for node in found.loss.suspects if node not in found.proofs]):
+                return found
+            typos = [n for n in self.assume_dead if n not in (*self.cluster.nodes, *found.loss.suspects)]
+            options = " ".join(f"--assume-dead {n}" for n in (*self.assume_dead, *open_) if n not in typos)
+            lease = "its lease has not run out" if found.lease else "the job has no lease that we can read"
+            why = f"the scheduler does not say that it is off, and {lease}"
+            why += f"; the cluster has no node {', '.join(typos)}" if typos else ""
+            if time.monotonic() - begun >= limit.total_seconds():
+                evidence = [*(e.message for n, e in found.census.errors.items() if n in open_), why]
+                raise DeathUnprovenError(
+                    job=self.job, nodes=", ".join(open_), options=options, evidence=evidence
+                )
+            if told != (told := f"waiting for {', '.join(open_)}: {why}. If it is off, add {options}"):
+                self.tell(told)
+            time.sleep(max(0, found.census.at + deadlines.NETWORK.total_seconds() - time.time()))
+
+    def _look(self, waited: float) -> Inquest:
+        while True:
+            if job := self.jobs.find(self.job):
+                with suppress(MoveUndecidedError):
+                    job = located(self.jobs, job, self.cluster)
+            before = self.jobs.find(self.job)
+            off = self._off(job) if job else set()
+            found = census(self.job, self.cluster, [n for n in self.cluster.nodes if n not in off])
+            if self.jobs.find(self.job) == before:  # or a move has just ended
+                break
+        lease = leases.standing(self.job, self.cluster) if self._has_majority(found) else None
+        others = moving = undecided(self.jobs, self.job)
+        if job is None or (is_outdated(job, found.seen) and not (moving or self.jobs.is_busy(self.job))):
+            # Without its record, the job may be anywhere.
+            job, others = self._reconstruct(found, lease), list(self.cluster.nodes)
+            off = self._off(job)
+        found.refuse_unclear(job.nodes)
+        loss = assess(job, found.seen, found.awake, others, self.broken)
+        if not (loss.trees or (moving and loss.suspects)):
+            return Inquest(Loss(job, [], []), found, {}, None)
+        known = dict.fromkeys(self.assume_dead, "assumed") | dict.fromkeys(off, "scheduler")
+        proofs = {node: known[node] for node in loss.suspects if node in known}
+        if lease and (lease.incarnation, lease.started) != (job.incarnation, job.started):
+            lease = None  # of another run
+        if lease and _may_fence(loss, proofs, lease, waited if moving else 0):
+            proofs = dict.fromkeys(loss.suspects, BY_LEASE) | proofs
+        return Inquest(loss, found, proofs, lease)
+
+    def _off(self, job: ClusterJob) -> set[str]:
+        """A bad record of some other node must not void the proof for the job's own."""
+        for nodes in (list(self.cluster.nodes), job.nodes):
+            try:
+                states = scheduler_of(job, self.settings).states(nodes)
+            except CwError as error:  # a lease or the user may still know
+                self.tell(f"warning: {error.message}")
+                if error.code == "slurm-refused":
+                    break
+            else:
+                return {node for node, state in states.items() if state.off}
+        return set()
+
+    def _has_majority(self, found: Census) -> bool:
+        witnesses = self.cluster.witnesses
+        return len(witnesses.keys() & found.awake) >= majority(witnesses)
+
+    def _reconstruct(self, found: Census, lease: leases.Standing | None) -> ClusterJob:
+        members = [one.node for one in found.seen if one.state != "lost"]
+        with sources(self.settings, self.cluster, self.job, found.awake, members=members) as offered:
+            for candidate in offered.snapshots:
+                if taken := candidate.commit.summary.get("cluster_job"):
+                    job = reconstruct(candidate.commit, found.seen)
+                    if lease and lease.incarnation == job.incarnation and lease.started >= taken["started"]:
+                        # Witnesses know the exact start, and trees that have moved to silent nodes.
+                        silent = {t: node for t, node in lease.nodes.items() if node not in found.awake}
+                        nodes = [silent.get(tree, node) for tree, node in enumerate(job.nodes)]
+                        job = replace(job, started=lease.started, nodes=nodes)
+                    return job
+            raise JobNotFoundError(job=self.job, evidence=[*offered.notes, "it has no snapshot either"])
+
+
+def _may_fence(loss: Loss, proofs: Collection[str], lease: leases.Standing, paused: float) -> bool:
+    """Fencing ends every tree. So all must be guarded, and the job must be beyond saving.
+
+    :param paused: seconds that we have seen it wait for the verdict of a move.
+    """
+    nodes = loss.job.nodes
+    if len(lease.left) < len(nodes):
+        return False
+    return paused > lease.term.total_seconds() or any(
+        lease.left[tree] == 0 or nodes[tree] in proofs or nodes[tree] not in loss.suspects
+        for tree in loss.trees
+    )

@@ -1,0 +1,184 @@
+"""What a job has lost, and which snapshots can bring it back. Pure.
+
+Invariant: every node on which a tree of the job may run either answers, so that the tree can be killed, or is
+a suspect. No new incarnation begins until each suspect is proven dead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, fields, replace
+from typing import TYPE_CHECKING
+
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, run_of
+from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.format.commit import Commit
+
+
+@dataclass(frozen=True, slots=True)
+class Sighting:
+    """A node's record of one tree."""
+
+    node: str
+    tree: int
+    incarnation: int
+    state: str
+    """`running`, `ended` or `lost`."""
+    exit_code: int | None = None
+    started: str = ""
+    restored_from: str = ""
+    quiet_for: float | None = None
+    """Seconds since it last wrote to its log."""
+
+    @property
+    def runs(self) -> bool:
+        return self.state == "running"
+
+    @property
+    def identity(self) -> tuple[str, int, int, str]:
+        return self.node, self.tree, self.incarnation, self.started
+
+
+@dataclass(frozen=True, slots=True)
+class Loss:
+    """A job's state after a census."""
+
+    job: ClusterJob
+    trees: list[int]
+    """Those that are gone, silent or on a broken node. Empty if the job is whole, or has ended by itself."""
+    suspects: list[str]
+    """Silent nodes on which a tree may run."""
+
+    @property
+    def nodes(self) -> list[str]:
+        return list(dict.fromkeys(self.job.nodes[tree] for tree in self.trees))
+
+
+def assess(
+    job: ClusterJob,
+    seen: Sequence[Sighting],
+    awake: Collection[str],
+    others: Collection[str] = (),
+    broken: Collection[str] = (),
+) -> Loss:
+    """Compare a job's record with what the nodes report.
+
+    :param awake: the nodes that have answered.
+    :param others: nodes on which the job may be although its record does not say so.
+    :param broken: nodes whose trees count as lost even if they run.
+    """
+    own = {one.tree: one for one in _own(job, seen)}
+    ends = {one.exit_code for one in own.values()}
+    if job.stopped or job.stop_asked or ends == {0}:
+        return Loss(job, [], [])
+    lost = [t for t, node in enumerate(job.nodes) if t not in own or own[t].state == "lost" or node in broken]
+    if not lost and ends - {None, 0}:  # a restart or recovery has failed, or was cut off
+        lost = [tree for tree, node in enumerate(job.nodes) if node in job.leaving]
+    return Loss(job, lost, [node for node in dict.fromkeys([*job.nodes, *others]) if node not in awake])
+
+
+def out_of_reach(loss: Loss, leased: Collection[str]) -> list[int]:
+    """The trees whose leases must run out, since a silent node may have them.
+
+    :param leased: the suspects that only a lease proves dead. One outside the record may have any tree.
+    """
+    strangers = [node for node in leased if node not in loss.job.nodes]
+    return [tree for tree, node in enumerate(loss.job.nodes) if strangers or node in loss.suspects]
+
+
+def _in_place(sighting: Sighting, job: ClusterJob) -> bool:
+    return job.nodes[sighting.tree : sighting.tree + 1] == [sighting.node]
+
+
+def _own(job: ClusterJob, seen: Sequence[Sighting]) -> list[Sighting]:
+    """The records of this incarnation's trees."""
+    return [one for one in seen if _in_place(one, job) and one.incarnation >= job.incarnation]
+
+
+def _restored_since(sighting: Sighting, job: ClusterJob) -> bool:
+    return (
+        bool(sighting.restored_from)
+        and sighting.incarnation > job.incarnation
+        and sighting.started >= job.started
+    )
+
+
+def is_outdated(job: ClusterJob, seen: Sequence[Sighting]) -> bool:
+    """Whether another machine has moved, restored or restarted the job since this record was written."""
+    return any(
+        (one.runs and not _in_place(one, job) and one not in stale(job, [one])) or _restored_since(one, job)
+        for one in seen
+    )
+
+
+def stale(job: ClusterJob, seen: Sequence[Sighting]) -> list[Sighting]:
+    """Trees of earlier incarnations that still run, on nodes that were wrongly assumed dead."""
+    return [
+        one for one in seen if one.runs and one.incarnation < job.incarnation and one.started < job.started
+    ]
+
+
+def orphans(job: ClusterJob, seen: Sequence[Sighting]) -> list[Sighting]:
+    """Trees that run on although another of their incarnation has failed, or was killed."""
+    own = _own(job, seen)
+    return [one for one in own if one.runs] if any(one.exit_code for one in own) else []
+
+
+def reconstruct(newest: Commit, seen: Sequence[Sighting]) -> ClusterJob:
+    """A job's record, from its newest snapshot and the nodes. A tree that nobody has keeps its old node."""
+    told = newest.summary["cluster_job"]
+    job = ClusterJob(**{part.name: told[part.name] for part in fields(ClusterJob) if part.name in told})
+    taken = newest.created.isoformat(timespec="seconds")
+    later = [s for s in seen if _restored_since(s, job) or (not s.restored_from and s.started > taken)]
+    if last := max(later, key=lambda one: (one.started, one.incarnation), default=None):
+        job = replace(
+            job, incarnation=last.incarnation, started=last.started, restored_from=last.restored_from
+        )
+    # A move leaves a record on its source, so the liveliest counts.
+    ranked = sorted(seen, key=lambda one: (one.runs, -(one.quiet_for or 0)))
+    # An earlier run under this id has left records too, with any number if another machine started it.
+    own = [one for one in ranked if one.runs or one.started >= told["started"]]
+    found = {one.tree: one.node for one in own if one.incarnation >= job.incarnation}
+    return replace(job, nodes=[found.get(tree, node) for tree, node in enumerate(job.nodes)], leaving=[])
+
+
+def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
+    """The snapshots that lie in the past of this incarnation; newest first, as `commits`.
+
+    An earlier run under the same id does not, nor what was abandoned by restoring an older snapshot.
+    """
+    left = [c for c in commits if len(c.nodes) == len(job.nodes) and owner_of_commit(c) == owner_of(job)]
+    found: list[Commit] = []
+    identity, origin = (job.incarnation, job.started), job.restored_from
+    while True:
+        found += [commit for commit in left if _identity(commit) == identity]
+        left = [commit for commit in left if commit.incarnation < identity[0]]
+        if all(commit.snapshot != origin for commit in left):
+            left = [commit for commit in left if _may_precede(commit, origin, job.first_started)]
+        if not (origin and left):
+            return found
+        # If its origin is gone, the newest before it is the best guess.
+        left = left[next((at for at, commit in enumerate(left) if commit.snapshot == origin), 0) :]
+        identity, origin = _identity(left[0]), _taken(left[0], "restored_from")
+
+
+def is_later(snapshot: str, commit: Commit) -> bool:
+    """Whether a snapshot of which only the id is left was taken after a commit."""
+    seen = snapshot in (commit.snapshot, *commit.before)
+    return not seen and snapshot.partition("-")[0] >= commit.snapshot.partition("-")[0]
+
+
+def _may_precede(commit: Commit, origin: str, run: str) -> bool:
+    """`before` has only the nearest predecessors, so the times in the ids count too."""
+    later = origin in commit.before or commit.snapshot.partition("-")[0] > origin.partition("-")[0]
+    return not later and run in ("", run_of(commit.summary.get("cluster_job") or {}))
+
+
+def _identity(commit: Commit) -> tuple[int, str]:
+    return commit.incarnation, _taken(commit, "started")
+
+
+def _taken(commit: Commit, field: str) -> str:
+    return str((commit.summary.get("cluster_job") or {}).get(field, ""))

@@ -1,0 +1,69 @@
+"""Step numbers, as far as a job prints them. From outside, nothing else says what a step is."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.errors import CwError
+
+USUAL = re.compile(r"(?i)\b(?:global_step|step|iteration|iter)\b[\s:='\"#\[]{1,12}([0-9]+)")
+_TAIL = 500
+"""Lines; a crash may have added many."""
+_LONGEST = 18
+
+
+def steps_in(output: bytes, pattern: re.Pattern[str]) -> list[int]:
+    """The numbers that the pattern's first group finds. An unfinished line may lack digits, so skip it."""
+    lines = re.split(r"[\r\n]", output.decode(errors="replace"))[:-1]
+    found = (match[1] or "" for line in lines if (match := pattern.search(line)))
+    return [int(text) for text in found if text.isdecimal() and len(text) <= _LONGEST]
+
+
+@dataclass(frozen=True, slots=True)
+class LastStep:
+    """The last step that a surviving tree has printed."""
+
+    tree: int
+    number: int
+
+
+def last_step(
+    job: str, survivors: Mapping[int, str], cluster: Cluster, pattern: re.Pattern[str]
+) -> LastStep | None:
+    """:param survivors: nodes by tree. Frameworks print on their first rank or on their last."""
+    for tree in sorted({min(survivors), max(survivors)}) if survivors else ():
+        with suppress(CwError), cluster.connect([survivors[tree]]) as clients:
+            if found := steps_in(clients[survivors[tree]].log(job, tree, 0, _TAIL).data, pattern):
+                return LastStep(tree, found[-1])
+    return None
+
+
+def first_step(
+    job: str,
+    tree: int,
+    *,
+    node: str,
+    offset: int,
+    cluster: Cluster,
+    pattern: re.Pattern[str],
+    limit: timedelta,
+) -> int | None:
+    """Wait for the first step that a tree prints after `offset` bytes of its log."""
+    deadline = time.monotonic() + limit.total_seconds()
+    with suppress(CwError), cluster.connect([node]) as clients:
+        while time.monotonic() < deadline:
+            block = clients[node].log(job, tree, offset, None)
+            if found := steps_in(block.data, pattern):
+                return found[0]
+            if block.ended:
+                break
+            offset += block.data.rfind(b"\n") + 1
+            time.sleep(deadlines.LOOK.total_seconds())
+    return None

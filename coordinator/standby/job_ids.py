@@ -1,0 +1,37 @@
+"""Which unused job ids a container may claim."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+
+from cw_snapshot.coordinator.records.jobs.ids import account_of, is_named_for
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.runtimes.bundles import program_of
+from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container
+
+
+def may_claim(container: Container, job: str) -> bool:
+    """A user's sandbox has the rule of a user's `run`. Root has started the other containers."""
+    if container.namespace or container.uid == 0:  # a pod's id is composed by us
+        return True
+    if container.runtime != SANDBOX:
+        return account_of(job) in (None, container.owner)
+    if is_named_for(job, container.owner):
+        return True
+    numbered = re.fullmatch(r"[^.]+-([0-9]+)", job)
+    return numbered is not None and numbered[1] == slurm_job_of(container.init)
+
+
+def slurm_job_of(pid: int) -> str | None:
+    """The number of the Slurm job that a process runs in. Its variables are the user's word, so this reads
+    the title of root's slurmstepd above it: `slurmstepd: [JOB.STEP]`."""
+    for above in procfs.ancestors(pid):
+        with suppress(OSError, procfs.ProcessGoneError):
+            # Debian's is slurmstepd-wlm.
+            if program_of(above).startswith("slurmstepd") and procfs.status(above)["Uid"].split()[0] == "0":
+                title = re.match(
+                    rb"slurmstepd: \[([0-9]+)\.", (procfs.PROC / str(above) / "cmdline").read_bytes()
+                )
+                return title[1].decode() if title else None
+    return None

@@ -1,0 +1,31 @@
+"""The end of a standby's job."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.jobs.standbys import SAVED
+from cw_snapshot.coordinator.standby.client import Caller, send
+from cw_snapshot.coordinator.state import write_json
+from cw_snapshot.errors import ExitCode
+
+
+def end(caller: Caller) -> None:
+    """Record the job's status, and tell the standby whether it was saved."""
+    if (view := caller.own_tree()) is None:
+        return
+    status, told = Path(view.record.status), caller.request.number
+    if view.record.init == caller.peer.pid:  # otherwise its cw-init has done this
+        number = os.WTERMSIG(told)
+        code = 128 + number if number else os.WEXITSTATUS(told)
+        write_json(status, {"exit_code": code, "signal": number, "ended": int(time.time())})
+    if status.with_name(SAVED).exists():
+        caller.tell(f"{caller.job} was saved and ended; start the container again to resume it")
+        send(caller.connection, f"exit {ExitCode.AGAIN:d}")
+        return
+    # A take may still be reading shadows, which would die with the container.
+    while caller.is_busy():
+        time.sleep(deadlines.LOOK.total_seconds())

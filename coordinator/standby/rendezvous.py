@@ -1,0 +1,45 @@
+"""Whether the containers of a job are complete. Pure.
+
+Invariant: of two standbys that ask for tree 0 at once, at most one goes on. Each is announced before it
+looks, so at least one sees the other, and whoever sees a rival steps back.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.errors import CwError, ExitCode
+
+_SHOWN = 8
+
+
+class ContainersIncompleteError(CwError):
+    """Job {job} needs exactly one container for each --node-rank below {trees}.
+
+    Fix: start all its containers with the same --job-id and --nnodes, and remove extra ones. --wait allows
+    more time.
+    """
+
+    code = "containers-incomplete"
+    exit_code = ExitCode.REFUSED
+
+
+def gather(lead: Standby, waiting: Iterable[Standby]) -> list[Standby]:
+    """One standby for each tree, in order. Those of other owners don't count.
+
+    :param waiting: all that are announced, with `lead`.
+    :raises ContainersIncompleteError: one is missing, double, or counts differently.
+    """
+    found, wrong = defaultdict[int, list[Standby]](list), []
+    for one in waiting:
+        if one.target.owner == lead.target.owner:
+            found[one.tree].append(one)
+            if one.trees != lead.trees:
+                wrong.append(f"rank {one.tree} has --nnodes {one.trees}")
+    trees = range(lead.trees)
+    wrong += [f"rank {t} has {len(found[t]) or 'no'} containers" for t in trees if len(found[t]) != 1]
+    if wrong:
+        raise ContainersIncompleteError(job=lead.job, trees=lead.trees, evidence=wrong[:_SHOWN])
+    return [found[tree][0] for tree in trees]

@@ -1,0 +1,35 @@
+"""Which of the nodes that don't answer a standby may count as dead. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
+
+
+@dataclass(slots=True)
+class SilentNodes:
+    """The scheduler has started the job again, which stands for the death of a node that shows no sign of
+    life. It does not outweigh one.
+
+    :param patience: for how many seconds a node must show none.
+    """
+
+    patience: float
+    _since: dict[str, float] = field(default_factory=dict)
+
+    def doubts(self, signs: Mapping[str, ProbeResult], hosts: Collection[str], now: float) -> list[str]:
+        """Why to wait, for each node that may run the job.
+
+        :param signs: of all nodes that don't answer and are not known to be off.
+        :param hosts: where the job is known to have run. Any other node without an agent is given time to
+            restart it, and no more: it must not hold up all jobs of the cluster.
+        """
+        self._since = {
+            node: self._since.get(node, now)
+            for node, sign in signs.items()
+            if sign is ProbeResult.NONE or (sign is ProbeResult.REFUSES and node not in hosts)
+        }
+        dead = {node for node, since in self._since.items() if now - since >= self.patience}
+        return [f"{node}: {sign.value}" for node, sign in signs.items() if node not in dead]

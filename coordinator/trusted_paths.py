@@ -1,0 +1,115 @@
+"""Who could have written the paths that the administrator names: settings, keys, the state directory.
+
+A path that any user could have planted is refused. A path that one user or group controls may be the
+administrator's choice (a home folder, a container's volume) and draws a warning. Paths are checked from the
+top down, so nobody else can redirect one that passes without a warning.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign
+
+_MOST_LINKS = 40
+"""As the kernel's MAXSYMLINKS."""
+
+
+class UntrustedPathError(CwError):
+    """{path} can't be trusted: {why}.
+
+    Fix: use a path that only root can write. If you trust what is there, `chown -h root` and `chmod go-w` it.
+    """
+
+    code = "untrusted-path"
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+def other_writers(seen: os.stat_result) -> str:
+    """Who can write a file or folder besides root and the caller; empty for nobody."""
+    if seen.st_mode & stat.S_IWOTH:
+        return "every user"
+    if is_foreign(seen):
+        return f"uid {seen.st_uid}"
+    own_group = seen.st_gid in (0, os.getgid()) or str(seen.st_gid) == os.environ.get("SUDO_GID")
+    return f"group {seen.st_gid}" if seen.st_mode & stat.S_IWGRP and not own_group else ""
+
+
+@cache
+def warn(message: str) -> None:
+    """Print a warning on stderr, once."""
+    logging.getLogger(__name__).warning("warning: %s", message)
+
+
+def check_way(path: Path) -> Path:
+    """Check the folders and links that lead to a path; returns it without links.
+
+    :raises UntrustedPathError: one of the links is another user's.
+    :raises OSError: the path leads nowhere.
+    """
+    steps = list(_steps(path))
+    for step in steps:
+        folder = step.parent.stat()
+        sticky = folder.st_mode & stat.S_ISVTX and not is_foreign(folder)
+        if (who := other_writers(folder)) and not sticky and not _read_only(step.parent):
+            warn(f"{who} can write {step.parent} and so replace {path}; keep it where only root can write")
+            break
+    return steps[-1] if steps else path
+
+
+def check_file(path: Path) -> None:
+    """Check a file that root is about to trust.
+
+    :raises UntrustedPathError: any user could have written it.
+    :raises OSError: it does not exist.
+    """
+    real = check_way(path)
+    seen = real.stat()
+    if stat.S_ISCHR(seen.st_mode):  # /dev/null, a terminal
+        return
+    if is_foreign(seen) and real.parent.stat().st_mode & stat.S_IWOTH:
+        raise UntrustedPathError(path=path, why=f"uid {seen.st_uid} put it in a folder open to every user")
+    if stat.S_ISREG(seen.st_mode) and seen.st_nlink and (who := other_writers(seen)) and not _read_only(real):
+        if seen.st_mode & stat.S_IWOTH:
+            raise UntrustedPathError(path=path, why="every user can write it")
+        warn(f"{who} can write {path}, which root trusts; `chown root` and `chmod go-w` it")
+
+
+def refuse_foreign_links(path: Path) -> None:
+    """Check a path that is about to be created.
+
+    :raises UntrustedPathError: it leads through another user's symbolic link.
+    """
+    with suppress(OSError):  # creating it will report the error
+        list(_steps(path))
+
+
+def _read_only(path: Path) -> bool:
+    """Kubernetes mounts a ConfigMap read-only, with mode 0777."""
+    return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+
+
+def _steps(path: Path) -> Iterator[Path]:
+    """Every name that the kernel looks up for a path (path_resolution(7))."""
+    names, here, links = list(path.absolute().parts[::-1]), Path("/"), 0
+    while names:
+        step = Path(os.path.normpath(here / names.pop()))
+        seen = step.lstat()
+        yield step
+        # Links in /proc, as for `<(command)`, are the kernel's and may have no path behind them.
+        if not stat.S_ISLNK(seen.st_mode) or step.is_relative_to("/proc"):
+            here = step
+        elif is_foreign(seen):
+            raise UntrustedPathError(path=path, why=f"{step} is a symbolic link of uid {seen.st_uid}")
+        elif (links := links + 1) > _MOST_LINKS:
+            raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
+        else:
+            names += step.readlink().parts[::-1]

@@ -1,0 +1,149 @@
+"""Keeping a restored job within the rights of its new container.
+
+criu gives every thread what the images say. Ids and capabilities that the placeholder lacks are refused,
+because the job may rely on them. Everything that only confines the job is tightened in the images.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel.access import lsm
+from cw_snapshot.snapshot.kernel.access.rights import SETGID, SETUID, Rights
+
+_STRICT, _FILTER, _TSYNC = 1, 2, 1
+"""linux/seccomp.h: two modes and a flag."""
+_WORD = 32
+_INET_SOCKET = 4
+"""criu/images/fdinfo.proto, fd_types."""
+
+
+def _cores(folder: Path, task: images.ImagedTask) -> Iterator[tuple[Path, Any]]:
+    """The images of a process's threads, the main thread first. A zombie has none."""
+    if not images.has_memory(folder, task.ns_pid):
+        return  # criu leaves its list of threads uninitialized
+    for tid in dict.fromkeys((task.ns_pid, *task.threads)):
+        (core,) = images.load(path := folder / f"core-{tid}.img", "core", "core_entry")
+        yield path, core
+
+
+def needs(folder: Path) -> dict[str, Any]:
+    """The uids, gids and capabilities of all threads in the images, as the metadata records them."""
+    creds = [core.thread_core.creds for task in images.tasks(folder) for _, core in _cores(folder, task)]
+    capabilities = 0
+    for one in creds:
+        capabilities |= sum(word << _WORD * index for index, word in enumerate(one.cap_prm))
+    return {
+        "uids": sorted({uid for c in creds for uid in (c.uid, c.euid, c.suid, c.fsuid)}),
+        "gids": sorted({gid for c in creds for gid in (c.gid, c.egid, c.sgid, c.fsgid)}),
+        "capabilities": capabilities,
+    }
+
+
+def findings(needed: Mapping[str, Any], given: Rights) -> list[Finding]:
+    """A refusal for each of :func:`needs` that the placeholder could not give to a child of its own."""
+    lines = [
+        f"the job has {kind} {number}, the container {own}"
+        for kind, own, any_other in (("uid", given.uid, SETUID), ("gid", given.gid, SETGID))
+        for number in needed[f"{kind}s"]
+        if number != own and not given.permitted & any_other
+    ]
+    if lacking := needed["capabilities"] & ~given.permitted:
+        lines.append(f"the container lacks the capabilities {lacking:#x} (`capsh --decode` names them)")
+    what = "the job has rights that the new container does not give"
+    fix = "start the container with the user and the capabilities of the old one"
+    return [Finding("container-rights", Severity.REFUSAL, what, line, fix) for line in lines]
+
+
+def beyond_us(needed: Mapping[str, Any], ours: Rights) -> list[Finding]:
+    """A refusal if the job has capabilities that our criu would lack, and so could not give back."""
+    if not (lacking := needed["capabilities"] & ~ours.reachable):
+        return []
+    what = "the job has capabilities that cw-snapshot itself lacks here"
+    fix = "add them to the container or service that runs the agent or this command"
+    return [
+        Finding(
+            "own-capabilities", Severity.REFUSAL, what, f"{lacking:#x} (`capsh --decode` names them)", fix
+        )
+    ]
+
+
+def tighten(folder: Path, given: Rights, filters: Sequence[bytes], label: lsm.Label | None) -> None:
+    """Give every thread the placeholder's confinement.
+
+    :param filters: its seccomp programs, oldest first. They are added to those that a thread has.
+    :param label: the one that criu is to set; None if the job is to inherit criu's.
+    """
+    _forget_labels(folder, label.name if label and label.module == lsm.SELINUX else "")
+    (seccomp,) = images.load(folder / "seccomp.img", "seccomp", "seccomp_entry")
+    for task in images.tasks(folder):
+        synced = False
+        for path, core in _cores(folder, task):
+            _tighten_credentials(core.thread_core.creds, given, label.name if label else "")
+            if not synced:
+                synced = _add_filters(core.thread_core, seccomp.seccomp_filters, filters)
+            if core.HasField("tc"):
+                core.tc.oom_score_adj = max(core.tc.oom_score_adj, given.oom_score_adj)
+                for limit, most in zip(core.tc.rlimits.rlimits, given.hard_limits, strict=False):
+                    limit.cur, limit.max = min(limit.cur, most), min(limit.max, most)
+            images.store(path, [core])
+    images.store(folder / "seccomp.img", [seccomp])
+
+
+def _forget_labels(folder: Path, of_sockets: str) -> None:
+    """Remove what the images say of the old node's security module.
+
+    criu refuses labels of another module than the image's (criu/lsm.c, validate_lsm), loads the policies
+    of apparmor.img into the kernel, and gives sockets their old SELinux context, which is another pod's.
+    """
+    (inventory,) = images.load(path := folder / "inventory.img", "inventory", "inventory_entry")
+    inventory.ClearField("lsmtype")
+    images.store(path, [inventory])
+    (folder / "apparmor.img").unlink(missing_ok=True)
+    for table in folder.glob("fdinfo-*.img"):
+        descriptors = images.load(table, "fdinfo", "fdinfo_entry")
+        for one in descriptors:
+            one.ClearField("xattr_security_selinux")
+            if of_sockets and one.type == _INET_SOCKET:
+                one.xattr_security_selinux = of_sockets
+        images.store(table, descriptors)
+
+
+def _tighten_credentials(creds: Any, given: Rights, label: str) -> None:
+    for words in (creds.cap_bnd, creds.cap_inh):
+        words[:] = [word & given.bounding >> _WORD * index for index, word in enumerate(words)]
+    if given.no_new_privs:
+        creds.no_new_privs = 1
+    if not given.permitted & SETGID:
+        creds.groups[:] = given.groups
+    for name in ("lsm_profile", "lsm_sockcreate"):
+        creds.ClearField(name)
+    if label:
+        creds.lsm_profile = label
+
+
+def _add_filters(thread: Any, table: Any, filters: Sequence[bytes]) -> bool:
+    """Returns whether the other threads get this one's filters (criu/seccomp.c, try_use_tsync)."""
+    if thread.seccomp_mode == _STRICT:
+        return False
+    chain: dict[int, Any] = {}
+    first = at = thread.seccomp_filter if thread.seccomp_mode == _FILTER else None
+    while at is not None and at < len(table) and at not in chain:
+        chain[at] = table[at]
+        at = table[at].prev if table[at].HasField("prev") else None
+    # The chain starts with the oldest filter, the runtime's. runc orders one profile differently at each
+    # start; if we only added, the chain would grow with each restore until the kernel refuses it.
+    if first in chain and filters and len(chain[first].filter) == len(filters[0]):
+        chain[first].filter = filters[0]
+    present = {one.filter for one in chain.values()}
+    synced = bool(chain) and all(one.flags & _TSYNC for one in chain.values())
+    for program in reversed(filters):
+        if program not in present:
+            table.add(filter=program, prev=first, flags=_TSYNC if synced else 0)
+            first = len(table) - 1
+            thread.seccomp_mode, thread.seccomp_filter = _FILTER, first
+    return synced

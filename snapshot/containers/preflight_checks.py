@@ -1,0 +1,119 @@
+"""Containers that we can't take from the node or restore into, and what can't be taken in any."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from cw_snapshot.snapshot.containers import namespaces
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access import rights, symlink_ban
+from cw_snapshot.snapshot.kernel.namespaces import visiting
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel.procfs import PROC
+from cw_snapshot.snapshot.runtimes import bundles
+
+PTRACE_CODE = "container-ptrace"
+"""Of the refusal that the setting `trusted_owners` lifts."""
+_OWN_IDS = (
+    "run it with your own uid and no capabilities (pyxis: --no-container-remap-root; Apptainer: without "
+    "--fakeroot), or in a container without a user namespace"
+)
+_SYSV = {"sem": "semaphore set", "msg": "message queue", "shm": "shared memory segment"}
+
+
+def obstacles(pid: int) -> list[Finding]:
+    """Refusals that no option overrides, about the container of a job's root or of a placeholder.
+
+    :raises OSError, ProcessGoneError: the process has exited.
+    """
+    what = "cw-snapshot can't work with this container or sandbox from outside, even with --force"
+    return [Finding("container", Severity.REFUSAL, what, f"pid {pid}: {why}", fix) for why, fix in _why(pid)]
+
+
+def _why(pid: int) -> Iterator[tuple[str, str]]:
+    if (foreign := namespaces.UserNamespace(pid).why_foreign()) and (why := _remapping(pid)):
+        yield f"{foreign}, {why}", _OWN_IDS
+    elif namespaces.has_nodes_root(pid):  # restored, it would pass for a job whose mounts root has made
+        yield f"{foreign or 'it is a sandbox'}, on the node's root folder", "give it a root folder of its own"
+    elif not namespaces.MountNamespace(pid).is_root_of(pid):
+        yield "its root folder is a chroot", "use a runtime that calls pivot_root, and no chroot inside"
+    elif not _has_proc(pid):
+        yield "it has no /proc of its pid namespace", "mount one (bubblewrap: --proc /proc)"
+    if not symlink_ban.available():
+        yield f"kernel {os.uname().release} can't ban symbolic links for a restore", "use Linux 5.14 or later"
+
+
+def _remapping(pid: int) -> str:
+    """Why a process would not be the same without its user namespace, which a restore leaves out."""
+    for kind in ("uid", "gid"):
+        ranges = [line.split() for line in (PROC / str(pid) / f"{kind}_map").read_text().splitlines()]
+        if not ranges:
+            return f"which maps no {kind}"
+        inner, outer, size = ranges[0]
+        if len(ranges) > 1 or size != "1":
+            return f"which maps a range of {kind}s (sub{kind})"
+        if inner != outer:
+            return f"which remaps {kind} {outer} to {'root' if inner == '0' else inner}"
+    return "where it has capabilities" if int(procfs.status(pid)["CapPrm"], 16) else ""
+
+
+def _has_proc(pid: int) -> bool:
+    """criu's parasite reads /proc/self in the job (criu/pie/parasite.c, get_proc_fd)."""
+    with suppress(OSError):
+        inside = PROC / f"{pid}/root/proc/{procfs.ns_pid(pid)}/ns/mnt"
+        return inside.samefile(PROC / f"{pid}/ns/mnt")
+    return False
+
+
+def can_trace_us(pid: int) -> bool:
+    """Whether a container could take over the criu and cw-init that join the pid namespace of its process.
+
+    Runtimes are asked too: that process may have dropped what others there still have.
+    """
+    if (space := procfs.namespace(pid, "pid")) == procfs.our_space():
+        return False  # it gains nothing: root's processes are in its sight anyway
+    for bundle in bundles.running():
+        with suppress(*bundles.UNREADABLE):
+            granted = bundle.config["process"].get("capabilities", {}).get("bounding") or ()
+            if "CAP_SYS_PTRACE" in granted and procfs.namespace(bundle.init, "pid") == space:
+                return True
+    return bool(rights.of_process(pid).reachable & rights.SYS_PTRACE)
+
+
+def findings(init: int, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
+    """About a tree in the container whose first process is `init`."""
+    with suppress(procfs.ProcessGoneError):
+        if can_trace_us(init):
+            yield Finding(
+                PTRACE_CODE,
+                Severity.REFUSAL,
+                "the container has CAP_SYS_PTRACE, so it could take over criu and become root on the node",
+                f"pid {init}",
+                "drop that capability, which `privileged` includes; or, if you trust the container, name its "
+                "owner in the node's setting `trusted_owners`, or use `take --force` and `restore --trust`",
+            )
+    if facts and facts[0].own_ipc:
+        with suppress(OSError):  # it has exited, or the kernel has no SysV IPC
+            yield from _about_sysv(facts[0].member.pid)
+    for one in facts:
+        if one.own_ipc and (segments := [m.name for m in one.mappings if m.name.startswith("/SYSV")]):
+            yield Finding(
+                "sysv-shm",
+                Severity.REFUSAL,
+                "the job uses SysV shared memory, which stays behind in its container's ipc namespace",
+                f"{one.who} {segments[0]}",
+                "use POSIX shared memory (UCX_TLS=tcp,self,posix)",
+            )
+
+
+def _about_sysv(pid: int) -> list[Finding]:
+    """Only warnings: the kernel does not say who holds an id, and a pod's containers share the namespace."""
+    with visiting("ipc", PROC / f"{pid}/ns/ipc"):  # the tables show the reader's (proc_sysvipc(5))
+        tables = {kind: (PROC / "sysvipc" / kind).read_text().splitlines()[1:] for kind in _SYSV}
+    what = "the container's SysV IPC objects are not carried: a restored job that uses one gets EINVAL"
+    fix = "`ipcs` in the container lists them; if they are the job's, use POSIX semaphores, pipes or /dev/shm"
+    lines = [f"{len(rows)} {_SYSV[kind]}(s)" for kind, rows in tables.items() if rows]
+    return [Finding("sysv-left", Severity.WARNING, what, line, fix) for line in lines]

@@ -1,0 +1,110 @@
+"""Preflight: putting each descriptor and mapping of a running job into its row of the table."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from cw_snapshot.snapshot.descriptors import table
+from cw_snapshot.snapshot.descriptors.table import Seen, Type
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+
+_LIBC = ctypes.CDLL(None)
+_GONE = (FileNotFoundError, ProcessLookupError, procfs.ProcessGoneError)
+_PIDFD = re.compile(r"^flags:\s*(\d+)$.*^Pid:\s*(-?\d+)$", re.MULTILINE | re.DOTALL)
+_WRITE_LEASE = re.compile(r"^lock:.* LEASE +ACTIVE +WRITE ", re.MULTILINE)
+_PIDFD_THREAD = os.O_EXCL
+
+
+def findings(facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
+    """The table's refusals about these processes. What they close meanwhile is left out."""
+    for row, evidence in rows(facts):
+        if row.refusal:
+            yield replace(row.refusal, evidence=evidence)
+
+
+def rows(facts: Sequence[ProcessFacts]) -> Iterator[tuple[Type, str]]:
+    """The row of each descriptor and mapped object, with the evidence that names it."""
+    reader = _Reader({one.member.pid for one in facts})
+    for one in facts:
+        pid = one.member.pid
+        for d in one.descriptors:
+            with suppress(*_GONE):
+                row = reader.descriptor(pid, d)
+                if not row.refusal or os.readlink(f"/proc/{pid}/fd/{d.fd}") == d.target:  # numbers are reused
+                    yield row, f"{one.who} fd {d.fd} -> {d.target}"
+        for m in {m.name: m for m in one.mappings}.values():
+            with suppress(*_GONE):
+                yield reader.mapping(one, m), f"{one.who} mapping -> {m.name}"
+        with suppress(OSError):
+            if (program := os.readlink(f"/proc/{pid}/exe")).startswith("/memfd:"):
+                yield table.MEMFD_PROGRAM, f"{one.who} exe -> {program}"
+
+
+class _Reader:
+    """Asks each file system, and about each mapped file, only once."""
+
+    def __init__(self, pids: set[int]) -> None:
+        self._pids = pids
+        self._file_systems: dict[int, int] = {}
+        self._mapped: dict[tuple[str, int, str], Type] = {}
+
+    def descriptor(self, pid: int, one: procfs.Descriptor) -> Type:
+        link = f"/proc/{pid}/fd/{one.fd}"
+        seen = self._look(one.target, link)
+        if one.target.startswith(table.PIDFD_NAMES):
+            seen = replace(seen, outside=self._leads_outside(procfs.fdinfo(pid, one.fd)))
+        elif seen.file_system == table.NSFS:
+            kind = one.target.partition(":")[0]
+            own = kind.isalpha() and os.readlink(f"/proc/{pid}/ns/{kind}") == one.target
+            seen = replace(seen, outside=not own)
+        elif stat.S_ISREG(seen.mode) and _WRITE_LEASE.search(procfs.fdinfo(pid, one.fd)):
+            return table.WRITE_LEASE
+        return table.classify(seen)
+
+    def mapping(self, one: ProcessFacts, m: procfs.Mapping) -> Type:
+        if m.name.startswith("socket:["):  # a packet socket's ring: its descriptor decides
+            return table.RAW
+        if not m.name.startswith("/") or m.name.startswith("/SYSV"):
+            return table.classify(Seen(m.name, outside=not one.own_ipc))
+        if (key := (m.device, m.inode, m.name)) not in self._mapped:
+            link = f"/proc/{one.member.pid}/map_files/{m.start:x}-{m.end:x}"
+            self._mapped[key] = table.classify(self._look(m.name, link))
+        return self._mapped[key]
+
+    def _look(self, name: str, link: str) -> Seen:
+        try:
+            if name.startswith("socket:["):
+                return Seen(name, protocol=os.getxattr(link, "system.sockprotoname").rstrip(b"\0").decode())
+            file = Path(link).stat()
+        except _GONE:
+            raise
+        except OSError:
+            return Seen(name)
+        if not os.major(file.st_dev) and not self._file_systems.get(file.st_dev):  # a disk needs no asking
+            self._file_systems[file.st_dev] = _magic(link)
+        return Seen(name, file.st_mode, file.st_rdev, self._file_systems.get(file.st_dev, 0))
+
+    def _leads_outside(self, fdinfo: str) -> bool:
+        """The pid is -1 once the process is reaped. One that was forked after our look has a known parent."""
+        if not (told := _PIDFD.search(fdinfo)) or (pid := int(told[2])) < 0:
+            return False
+        if int(told[1], 8) & _PIDFD_THREAD or not pid:
+            return True
+        inside = not self._pids.isdisjoint({pid, *procfs.ancestors(pid)})
+        return not inside and (procfs.PROC / str(pid)).exists()
+
+
+def _magic(path: str) -> int:
+    """f_type, the first field of `struct statfs`, which os.statvfs leaves out; 0 on failure."""
+    answer = (ctypes.c_long * 32)()
+    _LIBC.statfs(os.fsencode(path), answer)
+    return int(answer[0])

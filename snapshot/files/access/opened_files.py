@@ -1,0 +1,235 @@
+"""Making sure that criu opens the job's files and no others.
+
+criu opens them by name, as root, and follows links. So the names are checked once more just before it starts,
+and what it did open is checked while it still holds the tasks. A user who swaps a name in between loses the
+restore and gains nothing. Both checks are made as the job's owner (:mod:`.access.owner`).
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.access import access_modes as uses
+from cw_snapshot.snapshot.files.access import watch_checks
+from cw_snapshot.snapshot.files.access.owner import DeniedError, OwnerAccess
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolute
+from cw_snapshot.snapshot.files.restore.comparison import FilesDifferError, foreign
+from cw_snapshot.snapshot.files.special.watches import STAND_IN
+from cw_snapshot.snapshot.files.take.required_paths import Need, imaged
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, look, look_at_name
+
+_TERMINALS = ("/dev/pts/", "/dev/ptmx")
+_LINK_ITSELF = os.O_PATH | os.O_NOFOLLOW
+
+
+def _refusal(path: str, why: object) -> FilesDifferError:
+    return FilesDifferError(count=1, evidence=[f"{path}: {why}"])
+
+
+class OpenedFiles:
+    """The files that the images in `folder` name.
+
+    :raises FilesDifferError: a name leads to somebody else's file, or to one that the owner may not open.
+    """
+
+    def __init__(self, folder: Path, records: Iterable[FileRecord], access: OwnerAccess) -> None:
+        self._root = root = access.root
+        self._access = access
+        self._folder = folder
+        self._records = {record.id: record for record in records}
+        self._exposed: dict[int, str] = {}
+        """The paths that a user can change, by id, with root's links resolved."""
+        self._named: dict[int, str] = {}
+        """By id, the paths of the files whose permissions are checked again."""
+        self._reached: dict[tuple[int, int, int], tuple[int, int]] = {}
+        """By id, device and inode, the files that the owner has found under their names: the change time,
+        and the access that was granted."""
+        self._inside: set[tuple[int, int, int]] = set()
+        self._watches: dict[int, dict[int, str]] = {}
+        entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+        self._fifos = {e.id: e.fifo.regf_id for e in entries if e.fifo.regf_id}
+        deleted, made = images.remapped(folder), uses.made_by_criu(folder, entries)
+        plain = []
+        for entry in entries:
+            if not entry.HasField("reg") or entry.reg.ext:
+                continue
+            path = absolute(entry.reg.name)
+            if access.sandbox:  # its user can mount any file of the host anywhere, also below /proc and /sys
+                self._named[entry.id] = path
+            if path.startswith(KERNEL_S_OWN):
+                continue
+            if entry.id in deleted:
+                self._check_name(str(Path(path).parent))
+            elif entry.id not in made:
+                plain.append(entry.reg)
+            elif exposed := self._check_name(path):
+                self._exposed[entry.id] = exposed
+        for place in imaged(folder, root):
+            if place.need is Need.SOCKET:
+                self._check_name(place.path)
+        working = uses.entered(folder)
+        watching = self._watching(entries) if access.who else []
+        access.call(lambda: self._check_names(plain, working, watching))
+
+    def _watching(self, entries: Iterable[Any]) -> list[tuple[int, int, str]]:
+        """The id, watch descriptor and path of each inotify watch. A stand-in has no descriptor here: criu
+        may prefer a deleted file of the job's to it. Only in a sandbox is it the owner's, and checked."""
+        found = []
+        for entry in entries:
+            for watch in entry.ify.wd:
+                path = os.fsdecode(watch.f_handle.path)
+                if not path.startswith((*KERNEL_S_OWN, f"{self._folder}/", STAND_IN)):
+                    found.append((entry.id, watch.wd, path))
+                elif self._access.sandbox and path.startswith(STAND_IN):
+                    found.append((entry.id, 0, path))
+        return found
+
+    def _check_names(
+        self, regs: Iterable[Any], working: set[int], watching: Iterable[tuple[int, int, str]]
+    ) -> None:
+        for reg in regs:
+            path, record = absolute(reg.name), self._records.get(reg.id)
+            if reg.flags & _LINK_ITSELF == _LINK_ITSELF and stat.S_ISLNK(reg.mode):
+                if above := self._check_name(str(Path(path).parent), wanted=os.X_OK, always=True):
+                    self._exposed[reg.id] = str(Path(above, Path(path).name))
+                    self._named.pop(reg.id, None)  # a link has no permissions
+                continue
+            wanted = uses.of_record(record) if record and record.mapped else uses.of_entry(reg, working)
+            if exposed := self._check_name(path, reg.id, wanted):
+                self._exposed[reg.id] = exposed
+                if self._access.who:
+                    self._named[reg.id] = path
+        for file_id, number, path in watching:
+            if self._check_name(path, wanted=os.R_OK):
+                self._watches.setdefault(file_id, {})[number] = path
+
+    def _check_name(self, path: str, file_id: int = 0, wanted: int = os.F_OK, *, always: bool = False) -> str:
+        """Returns the resolved path if a user can change where it leads, or `always`; else empty."""
+        try:
+            with self._access.hold(path, wanted, may_run=True) as held:
+                self._check_owner(file_id, held.stat)
+                self._reached[file_id, held.stat.st_dev, held.stat.st_ino] = held.stat.st_ctime_ns, wanted
+                if isinstance(self._root, ContainerRoot):
+                    return "" if path.startswith(_TERMINALS) else path
+                if always or held.exposed or self._only_runs(held.fd, path, wanted):
+                    return os.readlink(held.path)
+                return ""
+        except DeniedError as denied:
+            raise _refusal(path, denied) from denied
+        except ForeignLinkError as error:
+            raise _refusal(path, error.strerror) from error
+        except OSError:  # criu makes terminals itself, and reports what else is missing
+            return "" if path.startswith("/dev/pts/") else path
+
+    def _only_runs(self, fd: int, path: str, wanted: int) -> bool:
+        """Whether the owner may only execute a file, so that no descriptor of it must turn up."""
+        try:
+            self._access.require(fd, path, wanted)
+        except DeniedError:
+            return True
+        return False
+
+    def _check_owner(self, file_id: int, now: os.stat_result) -> None:
+        if (record := self._records.get(file_id)) and (why := foreign(record, now)):
+            raise _refusal(record.path, why)
+
+    def check(self, pids: Mapping[int, int]) -> None:
+        """Compare what the restored tasks hold.
+
+        :param pids: in our pid namespace, by the pids in the images.
+        """
+        held: dict[tuple[int, int, int, int, bool], Path] = {}
+        watching: dict[int, str] = {}
+        for ns_pid, pid in pids.items() if self._exposed or self._named or self._watches else ():
+            for file_id, name in self._links(ns_pid, pid) if images.has_memory(self._folder, ns_pid) else ():
+                if file_id in self._watches:
+                    watching[file_id] = procfs.fdinfo(pid, int(name.removeprefix("fd/")))
+                if file_id not in self._exposed and file_id not in self._named:
+                    continue
+                now = (link := procfs.PROC / str(pid) / name).stat()
+                if path := self._exposed.get(file_id):
+                    self._check_opened(file_id, path, link, now)
+                if file_id in self._named:
+                    file, wanted = (file_id, now.st_dev, now.st_ino), uses.of_link(link)
+                    mapped = name.startswith("map_files/")
+                    # A new file, mode or ACL shows in the change time. This runs in the pause of a move.
+                    same = self._reached.get(file) == (now.st_ctime_ns, wanted)
+                    if not same or (now.st_mode & 0o111 and not mapped):
+                        held[(*file, wanted, mapped)] = link
+        if held or watching:
+            self._access.call(lambda: self._check_access(held, watching))
+
+    def _check_opened(self, file_id: int, path: str, link: Path, now: os.stat_result) -> None:
+        if (opened := os.readlink(link)) != path:
+            raise _refusal(path, f"it led to {opened} during the restore")
+        self._check_owner(file_id, now)
+        if isinstance(self._root, ContainerRoot) and (file_id, now.st_dev, now.st_ino) not in self._inside:
+            if why := self._why_not_inside(path, now):
+                raise _refusal(path, why)
+            self._inside.add((file_id, now.st_dev, now.st_ino))
+
+    def _why_not_inside(self, path: str, opened: os.stat_result) -> str:
+        """The name proves nothing here: a file of the host may have the same."""
+        try:
+            same = os.path.samestat(
+                (look_at_name if stat.S_ISLNK(opened.st_mode) else look)(path, self._root), opened
+            )
+        except OSError as error:
+            return f"it can't be opened: {error.strerror}"
+        return "" if same else "it led to another file during the restore"
+
+    def _check_access(
+        self, held: Mapping[tuple[int, int, int, int, bool], Path], watching: Mapping[int, str]
+    ) -> None:
+        """As the owner. Even a file of the same inode number may be a new one."""
+        for (file_id, device, inode, wanted, mapped), link in held.items():
+            path = self._named[file_id]
+            with as_ourselves():
+                fd = os.open(link, os.O_PATH | os.O_CLOEXEC)
+            try:
+                self._access.require(fd, path, wanted, may_run=mapped)
+                if file_id in self._exposed and (file_id, device, inode) not in self._reached:
+                    with self._access.hold(path, os.F_OK) as named:
+                        if not os.path.samestat(named.stat, os.fstat(fd)):
+                            raise _refusal(path, "it led to another file during the restore")
+            except DeniedError as denied:
+                raise _refusal(path, denied) from denied
+            except OSError as error:
+                raise _refusal(path, f"it can't be opened: {error.strerror}") from error
+            finally:
+                os.close(fd)
+        for file_id, fdinfo in watching.items():
+            if lines := list(watch_checks.strays(self._access, fdinfo, self._watches[file_id])):
+                raise FilesDifferError(count=len(lines), evidence=lines)
+
+    def _links(self, ns_pid: int, pid: int) -> Iterator[tuple[int, str]]:
+        """File ids, each with its link in /proc/PID."""
+        (ids,) = images.load(self._folder / f"ids-{ns_pid}.img", "core", "task_kobj_ids_entry")
+        if (table := self._folder / f"fdinfo-{ids.files_id}.img").exists():
+            for one in images.load(table, "fdinfo", "fdinfo_entry"):
+                yield self._fifos.get(one.id, one.id), f"fd/{one.fd}"
+        (fs,) = images.load(self._folder / f"fs-{ns_pid}.img", "fs", "fs_entry")
+        yield fs.cwd_id, "cwd"
+        if self._named.get(fs.root_id, "/") != "/":
+            yield fs.root_id, "root"
+        if self._named:
+            yield images.load(self._folder / f"mm-{ns_pid}.img", "mm", "mm_entry")[0].exe_file_id, "exe"
+        of_files = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
+        vmas = [
+            v
+            for v in images.vmas(self._folder, ns_pid)
+            if v.status & of_files and (v.file_id in self._exposed or v.file_id in self._named)
+        ]
+        mappings = procfs.mappings(pid) if vmas else []
+        for vma in vmas:  # the kernel may have merged neighbours
+            now = mappings[bisect_right(mappings, vma.start, key=lambda m: m.start) - 1]
+            yield vma.file_id, f"map_files/{now.start:x}-{now.end:x}"

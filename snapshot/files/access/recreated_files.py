@@ -1,0 +1,181 @@
+"""The unix sockets and deleted files of a user's job, which criu makes by name, as that user.
+
+criu_cow_c/restore/as_user.c switches its credentials for these calls. Here the images are fitted to what a
+user can make. A job may hold a deleted file that its owner can't recreate, such as a library that was
+updated: that comes back in another folder, since nobody needs its name.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import stat
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.records import FileRecord, absolute
+from cw_snapshot.snapshot.files.restore.rules import Act, Decision
+from cw_snapshot.snapshot.files.special import ghosts
+from cw_snapshot.snapshot.files.take.required_paths import Need, Place
+from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as, require
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, hold, resolve
+from cw_snapshot.snapshot.unix import diag
+from cw_snapshot.snapshot.unix.peer_images import EXTERNAL
+
+_ORDERS = "as-user"
+_CHOWN = 1 << 0
+"""linux/capability.h."""
+_TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")
+
+
+class CriuStayedRootError(CwError):
+    """criu made the job's sockets and deleted files as root, not as their owner. Nothing of the job runs.
+
+    Fix: use the criu of cw-snapshot's bundle (`cw-snapshot setup-criu`); a static one ignores our libraries.
+    """
+
+    code = "criu-stayed-root"
+    exit_code = ExitCode.REFUSED
+
+
+def _require_folder(path: str | Path, root: Root) -> None:
+    with hold(path, root) as folder:
+        require(folder.fd, os.W_OK | os.X_OK)
+
+
+def refusals(places: Iterable[Place], access: OwnerAccess) -> list[Decision]:
+    """About the sockets that the owner may not bind. Nothing is changed."""
+    sockets = [place.path for place in places if place.need is Need.SOCKET]
+    whys = access.call(lambda: [*map(access.why_not_made, sockets)]) if sockets else []
+    named = zip(sockets, whys, strict=True)
+    return [Decision(FileRecord(0, path, 0, 0, 0, 0), Act.REFUSE, why) for path, why in named if why]
+
+
+def folders(folder: Path, uid: int) -> list[str]:
+    """The folders in which criu makes a socket or deleted file that belongs to this user."""
+    numbers, found = ghosts.numbers(folder), []
+    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
+        if entry.id in numbers and ghosts.head(folder, numbers[entry.id]).uid == uid:
+            found.append(Path(absolute(entry.reg.name)))
+        elif entry.usk.HasField("file_perms") and not entry.usk.uflags & EXTERNAL:
+            found.append(Path("/", os.fsdecode(entry.usk.name_dir), diag.path_of(entry.usk.name)))
+    return sorted({str(path.parent) for path in found})
+
+
+class RecreatedFiles:
+    """Call the methods in the order they are defined.
+
+    :param folder: criu's images.
+    :param own: a folder of root's on a disk.
+    """
+
+    def __init__(self, folder: Path, access: OwnerAccess, own: Path) -> None:
+        self._folder, self._root, self._who = folder, access.root, access.who
+        self._token = f"cw-deleted.{secrets.token_hex(8)}"
+        """criu keeps root's rights below the spare folder, so no snapshot may be able to name it."""
+        self._spare = None if isinstance(self._root, ContainerRoot) else own.resolve() / self._token
+
+    def fit(self) -> None:
+        """Change what the owner could not make as the images have it."""
+        if (who := self._who) is None:
+            return
+        entries = images.load(self._folder / "files.img", "fdinfo", "file_entry")
+        for entry in entries:
+            if entry.usk.HasField("file_perms"):
+                _give(entry.usk.file_perms, who)
+        numbers = ghosts.numbers(self._folder)
+        by_ghost: dict[int, list[Any]] = {}
+        for entry in entries:
+            if entry.id in numbers and entry.HasField("reg"):
+                by_ghost.setdefault(numbers[entry.id], []).append(entry.reg)
+        for number, regs in by_ghost.items():
+            self._fit_ghost(number, regs, who)
+        images.store(self._folder / "files.img", entries)
+
+    def _fit_ghost(self, number: int, regs: list[Any], who: Credentials) -> None:
+        """All its names move together: criu links them to one file."""
+        ghost = ghosts.head(self._folder, number)
+        as_it_was = ghost.SerializeToString()
+        _give(ghost, who)
+        theirs = ghost.SerializeToString() == as_it_was
+        places = [self._place(absolute(reg.name), who, stat.S_ISDIR(ghost.mode)) for reg in regs]
+        if self._spare and not (theirs and all(places)):
+            self._spare.mkdir(0o700, exist_ok=True)
+            for reg in regs:
+                (above := self._spare / str(reg.id)).mkdir(0o700)
+                reg.name = str(above / _text(Path(absolute(reg.name)).name))
+            return
+        if not all(places):  # criu sees no folder of ours in a container
+            usable = (path for path in _TEMPORARY if self._place(f"{path}/{self._token}", who, False))
+            if folder := next(usable, ""):
+                places = [f"{folder}/{self._token}.{reg.id}" for reg in regs]
+                ghost.mode &= ~(stat.S_IRWXG | stat.S_IRWXO)
+        changed = ghost.SerializeToString() != as_it_was
+        for reg, place in zip(regs, places, strict=True):
+            if place and place == _text(place):
+                reg.name = place
+            if changed:
+                reg.ClearField("mode")
+        if changed:
+            ghosts.replace_head(self._folder, number, ghost)
+
+    def _place(self, name: str, who: Credentials, is_folder: bool) -> str:
+        """The name without root's links, which a user's restore would not follow; empty if the owner can't
+        make it."""
+        above = ghosts.nearest_folder(Path(name), self._root)
+        try:
+            call_as(who, partial(_require_folder, above, self._root))
+            if is_folder and exists(name, self._root):  # criu would take that one, and remove it
+                return ""
+            return str(Path(resolve(above, self._root), Path(name).relative_to(above)))
+        except OSError:
+            return ""
+
+    def instruct(self) -> None:
+        """Tell criu, after the last change to the images."""
+        (orders := self._folder / _ORDERS).unlink(missing_ok=True)
+        if (who := self._who) is None:
+            return
+        deleted = images.remapped(self._folder)
+        fields = [" ".join(map(str, (who.uid, who.gid, who.capabilities, *who.groups))), self._spare or ""]
+        for entry in images.load(self._folder / "files.img", "fdinfo", "file_entry"):
+            if entry.id in deleted and entry.HasField("reg"):
+                fields.append(entry.reg.name)
+            elif name := entry.usk.name.partition(b"\0")[0]:
+                fields.append(name)
+        orders.write_bytes(b"".join(os.fsencode(field) + b"\0" for field in fields))
+
+    def confirm(self) -> None:
+        """When criu has made the tasks, before any runs."""
+        if (self._folder / _ORDERS).exists():
+            raise CriuStayedRootError
+
+    def remove(self) -> None:
+        """When criu is gone."""
+        if self._spare:
+            with suppress(OSError):
+                shutil.rmtree(self._spare)
+
+
+def _give(perms: Any, who: Credentials) -> None:
+    """Replace an owner or group that `who` can't give to a file. The new group gets what everybody has."""
+    if who.capabilities & _CHOWN:
+        return
+    if perms.uid != who.uid:
+        perms.uid, perms.mode = who.uid, perms.mode & ~stat.S_ISUID
+    if perms.gid not in (who.gid, *who.groups):
+        perms.gid = who.gid
+        perms.mode = perms.mode & ~(stat.S_ISGID | stat.S_IRWXG) | (perms.mode & stat.S_IRWXO) << 3
+
+
+def _text(name: str) -> str:
+    """criu's images can be given only names in UTF-8."""
+    return os.fsencode(name).decode(errors="replace")

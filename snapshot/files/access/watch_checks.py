@@ -1,0 +1,47 @@
+"""Whether a restored inotify watch is on the file that its path names, as the job's owner sees it."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+from collections.abc import Iterator, Mapping
+
+from cw_snapshot.snapshot.files.access.owner import DeniedError, OwnerAccess
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
+
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_WATCH = re.compile(r"^inotify wd:([0-9a-f]+) (ino:\S+ sdev:\S+)", re.MULTILINE)
+_IN_DELETE_SELF = 0x400
+
+
+def strays(access: OwnerAccess, fdinfo: str, paths: Mapping[int, str]) -> Iterator[str]:
+    """Within :meth:`OwnerAccess.call`: a line for each watch that is on another file, or a forbidden one.
+
+    We watch each file ourselves, because on btrfs and overlayfs stat(2) shows other numbers than fdinfo.
+
+    :param fdinfo: of the job's inotify descriptor.
+    :param paths: by watch descriptor.
+    """
+    with as_ourselves():  # it would count against the owner's limits
+        if (ours := _LIBC.inotify_init1(os.O_CLOEXEC)) < 0:
+            raise OSError(ctypes.get_errno(), f"inotify_init1: {os.strerror(ctypes.get_errno())}")
+    try:
+        for number, file in _WATCH.findall(fdinfo):
+            if not (path := paths.get(int(number, 16))):
+                continue
+            try:
+                with access.hold(path, os.R_OK) as held, as_ourselves():
+                    watch = _LIBC.inotify_add_watch(ours, os.fsencode(held.path), _IN_DELETE_SELF)
+                    same = f" {file} " in procfs.fdinfo(os.getpid(), ours)
+                    _LIBC.inotify_rm_watch(ours, watch)
+            except DeniedError as denied:
+                yield f"{path}: {denied}"
+                continue
+            except OSError:
+                same = False
+            if not same:
+                yield f"{path}: it led to another file during the restore"
+    finally:
+        os.close(ours)

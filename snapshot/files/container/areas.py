@@ -1,0 +1,100 @@
+"""Areas: the writable file systems that vanish with a container, so that a snapshot must carry them."""
+
+from __future__ import annotations
+
+import re
+import stat
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, look
+from cw_snapshot.snapshot.kernel.mounts import Mount, parse_mounts
+from cw_snapshot.snapshot.kernel.procfs import PROC
+from cw_snapshot.snapshot.runtimes.injected_files import is_hooks_folder
+
+_SHM = "/dev/shm"
+_RUNTIME_S_SHM = re.compile(r"/(userdata|mounts|sandboxes/[^/]+)/shm$")
+"""Where podman and CRI-O, Docker, and containerd mount a container's /dev/shm on the host."""
+_EMPTY_DIR = "/kubernetes.io~empty-dir/"
+_CARRIED_EMPTY_DIRS = (_SHM, "/tmp", "/var/tmp")
+"""Elsewhere an emptyDir tends to hold a data set, or credentials that the new pod gets afresh."""
+
+
+def is_within(path: str, folder: str) -> bool:
+    """Whether `path` is that folder or lies below it."""
+    return f"{path}/".startswith(f"{folder.rstrip('/')}/")
+
+
+def innermost(path: str, folders: Collection[str]) -> str:
+    """The deepest of `folders` that `path` is within, or else "/"."""
+    while path and path not in folders:
+        path = path.rpartition("/")[0]
+    return path or "/"
+
+
+class Areas:
+    """A container's mounts, sorted by what a snapshot does with them. Pure.
+
+    :param host: the mounts outside of containers.
+    :param overlay: its root is an overlay whose upper folder we know.
+    """
+
+    def __init__(self, mounts: Iterable[Mount], host: Sequence[Mount], *, overlay: bool) -> None:
+        visible = {mount.point: mount for mount in mounts}
+        self.points = set(visible)
+        """Where one mount or area ends and another begins."""
+        self.carried: list[str] = []
+        self.in_memory = {point for point, mount in visible.items() if mount.kind == "tmpfs"}
+        self.left_out: list[str] = []
+        """Writable places that are not carried, though they may vanish with the container."""
+        self.own_dev = False
+        """Whether /dev is a tmpfs of this container's."""
+        for point, mount in sorted(visible.items()):
+            if mount.read_only or point.startswith(KERNEL_S_OWN) or is_hooks_folder(point):
+                continue
+            outside = [other.point for other in host if other.device == mount.device]
+            if any(_EMPTY_DIR in path for path in (outside if mount.kind == "tmpfs" else [mount.source])):
+                (self.carried if point in _CARRIED_EMPTY_DIRS else self.left_out).append(point)
+            elif point == "/dev":
+                self.own_dev = _is_private(mount, outside)
+            elif _is_private(mount, outside) or (point == "/" and overlay):
+                self.carried.append(point)
+            elif point == "/":
+                self.left_out.append(point)
+        if self.own_dev and _SHM not in visible:  # bubblewrap makes it a plain folder
+            self.carried.append(_SHM)
+            self.points.add(_SHM)
+            self.in_memory.add(_SHM)
+
+    def cover(self, path: str) -> bool:
+        """Whether a path lies in a carried area."""
+        return innermost(path, self.points) in self.carried
+
+
+def _is_private(mount: Mount, outside: Collection[str]) -> bool:
+    if (mount.kind, mount.source) != ("tmpfs", "/") or _SHM in outside:
+        return False
+    return not outside or (mount.point == _SHM and any(map(_RUNTIME_S_SHM.search, outside)))
+
+
+def of_container(root: ContainerRoot) -> Areas:
+    """The areas of a running container."""
+    host = parse_mounts((PROC / "self/mountinfo").read_bytes())
+    with suppress(OSError):  # we may be in a pod ourselves
+        host += parse_mounts((PROC / "1/mountinfo").read_bytes())
+    mounts = parse_mounts(root.mountinfo)
+    areas = Areas(mounts, host, overlay=root.upper is not None)
+    devices = {mount.point: mount.device for mount in mounts}
+
+    def is_there(point: str) -> bool:
+        """A later mount may hide it."""
+        with suppress(FileNotFoundError, NotADirectoryError, ForeignLinkError):
+            seen = look(point, root)
+            same = devices[innermost(point, devices)] == seen.st_dev
+            return stat.S_ISDIR(seen.st_mode) and (same or point not in areas.in_memory)
+        return False
+
+    areas.carried = [point for point in areas.carried if is_there(point)]
+    return areas

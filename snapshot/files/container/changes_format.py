@@ -1,0 +1,187 @@
+"""How a snapshot stores what a container has written (docs/internals/container-files.md). Pure."""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, fields, replace
+from enum import StrEnum
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.contents import CarriedBytes
+from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
+
+KEY = "changes"
+"""Of the summary in a tree's metadata."""
+LIST, DATA = "changes/list", "changes/data"
+_VERSION = 1
+_LARGEST = (1 << 63) - 1
+SET_ID = stat.S_ISUID | stat.S_ISGID
+
+
+class ChangesUnreadableError(CwError):
+    """The snapshot's list of the container's files can't be used: {why}. Nothing was started.
+
+    Fix: restore it with the version of cw-snapshot that took it, or restore another snapshot.
+    """
+
+    code = "changes-unreadable"
+    exit_code = ExitCode.REFUSED
+
+
+class Type(StrEnum):
+    FILE = "file"
+    FOLDER = "folder"
+    OPAQUE = "opaque"
+    """A folder that shows nothing of the image's folder of that name."""
+    SYMLINK = "symlink"
+    HARDLINK = "hardlink"
+    FIFO = "fifo"
+    DELETED = "deleted"
+
+
+FOLDERS = (Type.FOLDER, Type.OPAQUE)
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """One name that a container has made, changed or deleted."""
+
+    path: str
+    type: Type
+    mode: int = 0
+    """Permissions."""
+    uid: int = 0
+    gid: int = 0
+    mtime_ns: int = 0
+    size: int = 0
+    target: str = ""
+    """A symbolic link's text, or the path of the earlier file that a hard link shares."""
+    extents: tuple[tuple[int, int, int], ...] = ()
+    """A file's bytes without its holes: offset in the file, offset in :data:`DATA`, length."""
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """What a plan needs to know."""
+
+    areas: list[str]
+    """Those that have entries."""
+    held: list[str]
+    """The files among the entries that the job has open or mapped."""
+    entries: int
+    bytes: int
+    """The size of :data:`DATA`, which is left out if that is 0."""
+    origin: str
+    """Identifies the container's root folder."""
+    version: int = _VERSION
+
+    @classmethod
+    def of(cls, metadata: Mapping[str, Any]) -> Summary:
+        """Raises :class:`ChangesUnreadableError`."""
+        match metadata[KEY]:
+            case {"version": version} if version != _VERSION:
+                raise ChangesUnreadableError(why=f"it has version {str(version)[:20]}, not {_VERSION}")
+            case {
+                "areas": [*areas],
+                "held": [*held],
+                "entries": int(count),
+                "bytes": int(size),
+                "origin": str(origin),
+            } if all(map(_is_path, areas + held)):
+                return cls(areas, held, count, size, origin)
+        raise ChangesUnreadableError(why="its summary is malformed")
+
+
+def streams_of(metadata: Mapping[str, Any]) -> set[str]:
+    """The streams that a tree's summary counts on. Raises :class:`ChangesUnreadableError`."""
+    if KEY not in metadata:
+        return set()
+    summary = Summary.of(metadata)
+    return {name for name, amount in ((LIST, summary.entries), (DATA, summary.bytes)) if amount}
+
+
+def encode(found: Iterable[tuple[Entry, CarriedBytes | None]]) -> dict[str, CarriedBytes]:
+    """The streams for these entries and their bytes; empty ones are left out. Every extent begins a page, so
+    that unchanged files deduplicate wherever they land."""
+    lines, parts, end = [], [], 0
+    names = [field.name for field in fields(Entry)]
+    for entry, content in found:
+        extents = []
+        for offset, data in content.parts if content else ():
+            if data:
+                extents.append((offset, end, len(data)))
+                parts.append((end, data))
+                end += -(-len(data) // STORED_PAGE) * STORED_PAGE
+        values = {name: getattr(entry, name) for name in names} | {"extents": extents}
+        lines.append(json.dumps({k: v for k, v in values.items() if v}, separators=(",", ":")) + "\n")
+    text = "".join(lines).encode()
+    streams = {LIST: CarriedBytes([(0, text)], len(text)), DATA: CarriedBytes(parts, end)}
+    return {name: stream for name, stream in streams.items() if stream.size}
+
+
+def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, Entry]:
+    """The entries of a list by path, folders before their contents.
+
+    :raises ChangesUnreadableError: it is not what :func:`encode` writes.
+    """
+    entries: dict[str, Entry] = {}
+    for number, line in enumerate(text.splitlines(), 1):
+        try:
+            entry = Entry(**json.loads(line))
+            entry = replace(
+                entry, type=Type(entry.type), extents=tuple((a, b, c) for a, b, c in entry.extents)
+            )
+            sound = _is_sound(entry, data_bytes) and _fits(entry, entries, areas)
+        except (ValueError, TypeError, RecursionError):
+            sound = False
+        if not sound:
+            raise ChangesUnreadableError(why=f"line {number} is malformed")
+        entries[entry.path] = entry
+    return entries
+
+
+def _is_text(found: object) -> bool:
+    try:
+        return isinstance(found, str) and "\0" not in found and os.fsdecode(os.fsencode(found)) == found
+    except UnicodeError:
+        return False
+
+
+def _is_path(found: Any) -> bool:
+    return _is_text(found) and found[:1] == "/" and found[:2] != "//" and os.path.normpath(found) == found
+
+
+def _upto(most: int, *numbers: object) -> bool:
+    return all(type(number) is int and 0 <= number <= most for number in numbers)
+
+
+def _is_sound(entry: Entry, data_bytes: int) -> bool:
+    return (
+        _is_path(entry.path)
+        and _is_text(entry.target)
+        and bool(entry.target) == (entry.type in (Type.SYMLINK, Type.HARDLINK))
+        and _upto(0o7777 if entry.type in FOLDERS else 0o1777, entry.mode)
+        and _upto((1 << 32) - 2, entry.uid, entry.gid)
+        and _upto(_LARGEST, entry.size)
+        and _upto((1 << 64) - 1, entry.mtime_ns // 10**9 + (1 << 63))
+        and all(
+            _upto(entry.size, offset, length, offset + length) and _upto(data_bytes, at, at + length)
+            for offset, at, length in entry.extents
+        )
+    )
+
+
+def _fits(entry: Entry, earlier: Mapping[str, Entry], areas: Collection[str]) -> bool:
+    def is_a(path: str, *types: Type) -> bool:
+        return path in earlier and earlier[path].type in types
+
+    parent = entry.path.rpartition("/")[0] or "/"
+    return (
+        not (entry.path in earlier or entry.path in areas)
+        and (parent in areas or is_a(parent, *FOLDERS))
+        and (entry.type is not Type.HARDLINK or is_a(entry.target, Type.FILE))
+    )

@@ -1,0 +1,252 @@
+"""Giving a new container what the snapshot's container had written.
+
+Nothing can bring back a file of the image once it is overwritten or deleted. So a restore first marks the
+container with the time, in an attribute that only the host's root can see or change. If it fails and can't
+undo everything, the mark stays, and a later restore must overwrite all that has changed since, or refuse.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from typing import Any, BinaryIO
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.container.areas import innermost, of_container
+from cw_snapshot.snapshot.files.container.changes_format import (
+    DATA,
+    FOLDERS,
+    LIST,
+    ChangesUnreadableError,
+    Entry,
+    Summary,
+    Type,
+    decode,
+)
+from cw_snapshot.snapshot.files.container.changes_walk import Seen, origin, walk
+from cw_snapshot.snapshot.files.container.changes_write import Writer
+from cw_snapshot.snapshot.files.container.hook_changes import of_hooks
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.restore.file_changes import PourFile, backup_name
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+from cw_snapshot.snapshot.runtimes.injected_files import is_hooks_folder
+
+_BEGUN, _RAN = "trusted.cw-snapshot.begun", "trusted.cw-snapshot.ran"
+_NAMED = 10
+_MOST_PRESENT = 500_000
+
+
+class ContainerUnfitError(CwError):
+    """This container can't take the files that the snapshot's container had written; nothing was started.
+
+    Fix: do what each line says, or restore into a new container that has the mounts of the old one.
+    """
+
+    code = "container-unfit"
+    exit_code = ExitCode.REFUSED
+
+
+class RestoredChanges:
+    """Call the methods in the order they are defined. They raise :class:`ContainerUnfitError`."""
+
+    def __init__(self, metadata: Mapping[str, Any], root: ContainerRoot, policy: FilePolicy) -> None:
+        self._summary = Summary.of(metadata)
+        self._root = root
+        self._policy = policy
+        self._areas = areas = of_container(root)
+        # A pod's /dev/shm outlives its containers; /dev does not.
+        own = ["/"] if "/" in areas.carried else ["/dev"] if areas.own_dev else areas.carried
+        self._marked = next(iter(own), None)
+        self._opened = ExitStack()
+        self._writer: Writer | None = None
+        self._begun = 0
+        """When this restore marked the container, in nanoseconds; 0 if it did not."""
+        self.held = frozenset(path for path in self._summary.held if not is_hooks_folder(path))
+        """The job's open files that :meth:`write` makes."""
+
+    def plan(self) -> list[Finding]:
+        """Warnings. Nothing is changed."""
+        why = "it was writable and the container's own, and here it is read-only, shared or not mounted"
+        areas = (area for area in self._summary.areas if not is_hooks_folder(area))  # older versions took it
+        _refuse([f"{area}: {why}" for area in areas if area not in self._areas.carried])
+        if self._read_mark(_BEGUN):
+            what = "a failed restore has left files in this container: this one must replace them all"
+        elif self._is_used() and self._policy is not FilePolicy.REWIND:
+            what = "a job has run in this container: if it changed the snapshot's files, use `--files rewind`"
+        else:
+            return []
+        return [
+            Finding("container-used", Severity.WARNING, what, f"pid {self._root.pid}", "use a new container")
+        ]
+
+    def write(self, pour: PourFile, tag: str, notes: list[str]) -> None:
+        """Write the changes.
+
+        :param tag: goes into the names of backups.
+        :param notes: receives lines for the user.
+        """
+        summary = self._summary
+        with _fetched(pour, LIST, summary.entries) as text, _fetched(pour, DATA, summary.bytes) as data:
+            entries = decode(text.read(), summary.areas, os.fstat(data.fileno()).st_size)
+            if len(entries) != summary.entries or not self.held <= entries.keys():
+                raise ChangesUnreadableError(why="it does not match its summary")
+            for path in of_hooks(entries, self.held):
+                del entries[path]
+            entries, present = self._outside_mounts(entries), self._present()
+            self._refuse_leftovers(entries, present)
+            later = self._changed_later(entries, present)
+            try:
+                writer = self._begin()
+                for path in later:
+                    writer.rename(path, saved := backup_name(path, tag, self._root))
+                    present[f"{path.rpartition('/')[0]}/{saved}"] = present[path]
+                    notes.append(f"rewrote {path}, its former content is beside it in {saved}")
+                as_its_user(self._root, lambda: writer.write(entries, data.fileno(), present))
+            except OSError as error:
+                raise ContainerUnfitError(evidence=[f"{error.filename}: {error.strerror}"]) from error
+
+    def as_written(self, record: FileRecord) -> FileRecord:
+        """A record with the inode that :meth:`write` gave it."""
+        assert self._writer is not None, "write() comes first"
+        return replace(record, ino=self._writer.inodes.get(record.path, record.ino))
+
+    def undo(self) -> None:
+        """After a failure, remove what was added. If nothing else has changed, the container is as new."""
+        if (writer := self._writer) is None:
+            return
+
+        def remove() -> None:
+            for path in writer.added:
+                writer.remove(path)
+
+        with suppress(OSError, CwError):  # the mark stays
+            as_its_user(self._root, remove)
+            changed = {path for path, seen in self._present().items() if seen.stat.st_ctime_ns >= self._begun}
+            if self._begun and changed <= writer.found:
+                self._mark(_BEGUN, 0)
+
+    def end(self, *, went: bool) -> None:
+        """Let go of the container.
+
+        :param went: the job runs.
+        """
+        self._writer = None
+        self._opened.close()
+        if went:
+            with suppress(OSError):  # the container may have ended with its job
+                self._mark(_RAN, 1)
+                self._mark(_BEGUN, 0)
+
+    def _begin(self) -> Writer:
+        tops = {area: self._opened.enter_context(hold(area, self._root)).fd for area in self._areas.carried}
+        if not self._read_mark(_BEGUN):
+            self._begun = self._next_tick()
+            self._mark(_BEGUN, self._begun)
+        self._writer = Writer(self._areas, tops)
+        return self._writer
+
+    def _next_tick(self) -> int:
+        """A time later than that of every change so far. The file system's clock advances in steps."""
+        first = now = self._mark(_BEGUN, 0)
+        while first and now == first:
+            time.sleep(0.001)
+            self._mark(_BEGUN, first)  # ext4 ignores a value that stays the same
+            now = self._mark(_BEGUN, 0)
+        return now
+
+    def _outside_mounts(self, entries: Mapping[str, Entry]) -> dict[str, Entry]:
+        """Drop the folders and deletions that a new mount hides; refuse if it hides more."""
+        points = self._areas.points
+        hidden = {path for path in entries if path in points or not self._areas.cover(path)}
+        lost = {
+            innermost(path, points) for path in hidden if entries[path].type not in (*FOLDERS, Type.DELETED)
+        }
+        _refuse([f"{point}: the snapshot has files there, and here it is a mount" for point in lost])
+        return {path: entry for path, entry in entries.items() if path not in hidden}
+
+    def _present(self) -> dict[str, Seen]:
+        """What this container has written so far."""
+        found: dict[str, Seen] = {}
+        for area in self._areas.carried:
+            for seen in walk(self._root, self._areas, area):
+                if not stat.S_ISSOCK(seen.stat.st_mode):  # criu replaces them
+                    found[seen.path] = seen
+                if len(found) > _MOST_PRESENT:
+                    _refuse([f"{area}: the container has written more than {_MOST_PRESENT} names itself"])
+        return found
+
+    def _refuse_leftovers(self, entries: Mapping[str, Entry], present: Mapping[str, Seen]) -> None:
+        def is_replaced(seen: Seen) -> bool:
+            if (entry := entries.get(seen.path)) is None:
+                return False
+            # A plain folder counts on the image's files in it.
+            return entry.type is not Type.FOLDER or (stat.S_ISDIR(seen.stat.st_mode) and not seen.opaque)
+
+        if begun := self._read_mark(_BEGUN):
+            left = [s.path for s in present.values() if s.stat.st_ctime_ns >= begun and not is_replaced(s)]
+            _refuse([f"{path}: a restore that failed has changed it" for path in left])
+
+    def _is_used(self) -> bool:
+        here = origin(self._root)
+        return bool(self._read_mark(_RAN) or (here and here == self._summary.origin))
+
+    def _changed_later(self, entries: Mapping[str, Entry], present: Mapping[str, Seen]) -> list[str]:
+        """A job's work in this container's overlay that the entries would destroy."""
+
+        def is_lost(seen: Seen, entry: Entry) -> bool:
+            now = seen.stat
+            if stat.S_ISDIR(now.st_mode):
+                return entry.type not in FOLDERS
+            file = entries[entry.target] if entry.type is Type.HARDLINK else entry
+            return stat.S_ISREG(now.st_mode) and (now.st_size, now.st_mtime_ns) != (file.size, file.mtime_ns)
+
+        if self._root.upper is None or not self._is_used():
+            return []
+        both = (path for path in entries if path in present and innermost(path, self._areas.points) == "/")
+        later = [path for path in both if is_lost(present[path], entries[path])]
+        if self._policy is not FilePolicy.REWIND:
+            how = "`--files rewind` puts the snapshot's copy there and saves this one beside it"
+            _refuse([f"{path}: it has changed since the snapshot; {how}" for path in later])
+        return later
+
+    def _read_mark(self, name: str) -> int:
+        if self._marked is None:
+            return 0
+        with hold(self._marked, self._root) as folder:
+            try:
+                return int(os.getxattr(folder.path, name))
+            except OSError as error:
+                if error.errno == errno.ENODATA:
+                    return 0
+                raise ContainerUnfitError(evidence=[f"{self._marked}: {name}: {error.strerror}"]) from error
+
+    def _mark(self, name: str, value: int) -> int:
+        """Returns the time by the file system's clock, in nanoseconds."""
+        if self._marked is None:
+            return 0
+        with hold(self._marked, self._root) as folder:
+            os.setxattr(folder.path, name, b"%d" % value)
+            return os.fstat(folder.fd).st_ctime_ns
+
+
+def _refuse(lines: list[str]) -> None:
+    if lines:
+        more = [f"and {len(lines) - _NAMED} more"] if lines[_NAMED:] else []
+        raise ContainerUnfitError(evidence=sorted(lines)[:_NAMED] + more)
+
+
+@contextmanager
+def _fetched(pour: PourFile, stream: str, amount: int) -> Iterator[BinaryIO]:
+    """A stream in a file of our memory; an empty one if `amount` is 0."""
+    with os.fdopen(os.memfd_create("cw-changes"), "rb") as file:
+        if amount:
+            pour(FileRecord(0, "/", os.O_RDONLY, 0, 0, 0, carried=stream), file.fileno())
+        yield file

@@ -1,0 +1,107 @@
+"""Listing what a container has written.
+
+An overlay's upper folder only says which names to look at (Documentation/filesystems/overlayfs.rst). Facts
+and bytes come from the container's own view, so whiteouts and metadata-only copies need no decoding.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import NamedTuple
+
+from cw_snapshot.snapshot.files.container.areas import Areas
+from cw_snapshot.snapshot.files.take.required_paths import born
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, open_beneath
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+
+AS_FOLDER = os.O_RDONLY | os.O_DIRECTORY
+VANISHED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EXDEV)
+"""The name was deleted, or has become a link or a mount point, since it was listed."""
+Known = Callable[[str, int, str], list[tuple[str, bool]] | None]
+"""Called with a folder's path, its area's descriptor and its path from there. To have the folder's names
+skipped, it returns the paths of its subfolders and whether they are opaque."""
+
+
+class Seen(NamedTuple):
+    """A name in an area."""
+
+    path: str
+    stat: os.stat_result
+    """Of the whiteout, if it is deleted."""
+    folder: int
+    """A descriptor of its folder, valid until the walk continues."""
+    name: str
+    deleted: bool = False
+    opaque: bool = False
+
+
+@contextmanager
+def beneath(folder: int, path: str, flags: int = AS_FOLDER) -> Iterator[int]:
+    """A descriptor from :func:`open_beneath`. Leading slashes are ignored."""
+    fd = open_beneath(folder, path.lstrip("/") or ".", flags)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def origin(root: ContainerRoot) -> str:
+    """Tells a container's root folder from that of any other; empty where that is not possible."""
+    with hold("/", root) as top:
+        return f"{top.stat.st_ino}:{made}" if root.upper and (made := born(top)) else ""
+
+
+def walk(root: ContainerRoot, areas: Areas, area: str, known: Known = lambda *_: None) -> Iterator[Seen]:
+    """Every name that the container has touched in an area, folders before their contents."""
+    with ExitStack() as opened:
+        top, upper = opened.enter_context(hold(area, root)).fd, None
+        if area == "/" and root.upper is not None:
+            upper = os.open(root.upper, os.O_PATH | os.O_DIRECTORY)
+            opened.callback(os.close, upper)
+        pending = [(area.rstrip("/"), False)]
+        while pending:
+            path, opaque = pending.pop()
+            try:
+                if (below := known(path, top, path[len(area) :].lstrip("/"))) is not None:
+                    pending += below
+                    continue
+                with (
+                    beneath(top, path[len(area) :]) as folder,
+                    beneath(top if upper is None or opaque else upper, path[len(area) :]) as names,
+                ):
+                    for seen in _list(path, folder, names, areas):
+                        if not stat.S_ISDIR(seen.stat.st_mode) or seen.deleted:
+                            yield seen
+                            continue
+                        hides = opaque or (upper is not None and _hides_the_image(names, seen.name))
+                        pending.append((seen.path, hides))
+                        yield seen._replace(opaque=hides)
+            except OSError as error:
+                if error.errno not in VANISHED:
+                    raise OSError(error.errno, error.strerror, path or "/") from None
+
+
+def _list(parent: str, folder: int, names: int, areas: Areas) -> Iterator[Seen]:
+    with os.scandir(names) as entries:
+        for entry in entries:
+            name = entry.name
+            if (path := f"{parent}/{name}") in areas.points:  # not even stat: a volume may hang
+                continue
+            try:
+                yield Seen(path, os.lstat(name, dir_fd=folder), folder, name)
+            except FileNotFoundError:
+                with suppress(FileNotFoundError):
+                    yield Seen(path, os.lstat(name, dir_fd=names), folder, name, deleted=True)
+
+
+def _hides_the_image(upper: int, name: str) -> bool:
+    """Whether a folder replaced one of the image's, or is one of them under a new name."""
+    path = f"/proc/self/fd/{upper}/{name}"
+    with suppress(FileNotFoundError):
+        marks = os.listxattr(path, follow_symlinks=False)
+        return any(mark.endswith((".overlay.opaque", ".overlay.redirect")) for mark in marks)
+    return False

@@ -1,0 +1,40 @@
+"""Telling a job's changes to its container from those of the runtime's hooks. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from cw_snapshot.snapshot.files.container.changes_format import Entry, Type
+from cw_snapshot.snapshot.runtimes import injected_files
+
+_HOOKS_NS = 60 * 10**9
+"""All hooks of a container run within this time."""
+
+
+def of_hooks(entries: Mapping[str, Entry], held: Collection[str]) -> set[str]:
+    """The paths that a snapshot leaves out, and that a restore ignores in older snapshots.
+
+    :param held: the files that the job has open or mapped. They must come back whoever wrote them.
+    """
+    found = {
+        path
+        for path, entry in entries.items()
+        if injected_files.is_hooks_file(path, entry.target if entry.type is Type.SYMLINK else "")
+    }
+    if not found:
+        return found
+    times = [entries[path].mtime_ns for path in found]
+    inputs = [
+        e.mtime_ns
+        for path, e in entries.items()
+        if path not in found and injected_files.is_linker_input(path)
+    ]
+    # A job that has run ldconfig itself needs the result, or its programs won't find their libraries.
+    found |= {
+        path
+        for path in filter(injected_files.is_linker_cache, entries)
+        if any(abs(entries[path].mtime_ns - time) < _HOOKS_NS for time in times)
+        and all(entries[path].mtime_ns < time for time in inputs)
+    }
+    needed = {*held, *(entry.target for entry in entries.values() if entry.type is Type.HARDLINK)}
+    return {path for path in found if path not in needed or injected_files.is_hooks_folder(path)}

@@ -1,0 +1,173 @@
+"""Our libraries that a container's job has loaded from the standby folder, in a take and in a restore.
+
+A snapshot carries each such build whole, because the job may load the rest of it later.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import stat
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from cw_snapshot.snapshot.files.container.changes_format import ChangesUnreadableError
+from cw_snapshot.snapshot.files.contents import CarriedBytes
+from cw_snapshot.snapshot.files.library_builds import (
+    BUILDS,
+    CURRENT,
+    LIBRARIES,
+    MOST_BUILDS,
+    MOST_BYTES,
+    NAME,
+    Builds,
+    name_of,
+)
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, PourFile
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
+from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, hold
+from cw_snapshot.snapshot.runtimes import lookup
+
+KEY = "libraries"
+"""Of the list of :class:`CarriedBuild` in a tree's metadata."""
+
+
+@dataclass(frozen=True, slots=True)
+class CarriedBuild:
+    """One folder of libraries in a snapshot."""
+
+    folder: str
+    """Where the job had them: a build's folder, or for jobs of earlier releases the standby folder itself."""
+    name: str
+    sizes: dict[str, int]
+    """By file name."""
+
+    def stream(self, file: str) -> str:
+        return f"{KEY}/{self.name}/{file}"
+
+
+def _standby_folder(folder: str) -> str:
+    return re.sub(rf"/{BUILDS}/{NAME}\Z", "", folder)
+
+
+def _ours(records: Iterable[FileRecord]) -> list[tuple[FileRecord, str, str]]:
+    """Each with its folder and name."""
+    split = ((record, *os.path.split(record.path)) for record in records if not record.writable)
+    return [(record, folder, name) for record, folder, name in split if name in LIBRARIES]
+
+
+def carried_builds(metadata: Mapping[str, Any]) -> list[CarriedBuild]:
+    """Raises :class:`ChangesUnreadableError`."""
+
+    def parse(one: object) -> CarriedBuild:
+        match one:
+            case {"folder": str(folder), "name": str(name), "sizes": dict(sizes)} if (
+                re.fullmatch(NAME, name)
+                and sizes
+                and all(file in LIBRARIES and type(size) is int and size > 0 for file, size in sizes.items())
+                and sum(sizes.values()) <= MOST_BYTES
+            ):
+                return CarriedBuild(folder, name, sizes)
+        raise ChangesUnreadableError(why="its list of our libraries is malformed")
+
+    listed = metadata.get(KEY, [])
+    return [parse(one) for one in (listed if isinstance(listed, list) else [None])]
+
+
+def take(
+    records: Iterable[FileRecord], root: ContainerRoot
+) -> tuple[dict[str, Any], dict[str, CarriedBytes]]:
+    """After the pause: additions to the tree's metadata, and their streams."""
+    builds, streams = [], dict[str, CarriedBytes]()
+    folders = {folder for _, folder, _ in _ours(records)}
+    for folder in sorted(f for f in folders if exists(f"{_standby_folder(f)}/cw-standby", root))[
+        :MOST_BUILDS
+    ]:
+        if files := as_its_user(root, partial(_read, folder, root)):
+            build = CarriedBuild(folder, name_of(files), {name: len(data) for name, data in files.items()})
+            builds.append(asdict(build))
+            streams |= {build.stream(n): CarriedBytes([(0, data)], len(data)) for n, data in files.items()}
+    return {KEY: builds} if builds else {}, streams
+
+
+def _read(folder: str, root: ContainerRoot) -> dict[str, bytes]:
+    files, left = {}, MOST_BYTES
+    for name in LIBRARIES:
+        with suppress(OSError), hold(f"{folder}/{name}", root) as file:
+            if stat.S_ISREG(file.stat.st_mode) and 0 < file.stat.st_size <= left:
+                left -= file.stat.st_size
+                with file.path.open("rb") as content:
+                    files[name] = content.read(file.stat.st_size)
+    return {name: data for name, data in files.items() if data}
+
+
+class RestoredLibraries:
+    """Finds a job's libraries in the standby folder of its new node. Making one changes nothing.
+
+    :param registry: as for :meth:`Builds.offer`.
+    """
+
+    def __init__(
+        self,
+        metadata: Mapping[str, Any],
+        records: Iterable[FileRecord],
+        root: ContainerRoot,
+        registry: Path | None,
+    ) -> None:
+        self._root = root
+        self._needed: dict[str, tuple[CarriedBuild, Builds]] = {}
+        self.moved: dict[str, str] = {}
+        """New paths by the old ones."""
+        self.supplied: set[int] = set()
+        """The ids of the files that :meth:`supply` vouches for."""
+        carried = {build.folder: build for build in carried_builds(metadata)}
+        for record, folder, name in _ours(records):
+            top = _standby_folder(folder)
+            if not (builds := Builds.seen_at(registry, top, root)):
+                continue
+            if (build := carried.get(folder)) and name in build.sizes:
+                self._needed[folder] = build, builds
+                self.supplied.add(record.id)
+                self.moved[record.path] = f"{top}/{BUILDS}/{build.name}/{name}"
+            elif folder == top and _leads_to_current(record.path, root):
+                # An earlier release's snapshot has no digest. Only the agent's own build may stand in: any
+                # other may be a stranger's, with a forged build-id.
+                self.moved[record.path] = f"{top}/{BUILDS}/{builds.current}/{name}"
+
+    def supply(self, pour: PourFile) -> dict[int, ImageEdit]:
+        """Add the builds that the node lacks, and keep all while the container lives.
+
+        :raises ChangesUnreadableError, TooManyBuildsError: a build can't be added.
+        """
+        pid = self._root.pid
+        owner = container.owner if self._needed and (container := lookup.of_pid(pid)) else "nobody"
+        for build, builds in self._needed.values():
+            if not builds.claim(build.name, pid, owner):
+                files = {name: _fetch(pour, build.stream(name), size) for name, size in build.sizes.items()}
+                if not builds.claim(build.name, pid, owner, files):
+                    raise ChangesUnreadableError(why=f"its libraries are not those of build {build.name}")
+        return dict.fromkeys(self.supplied, ImageEdit(any_size=True))  # a copy may have had another mode
+
+
+def _leads_to_current(path: str, root: ContainerRoot) -> bool:
+    place = PurePosixPath(path)
+    with suppress(OSError), hold(str(place.parent), root) as folder:
+        return os.readlink(place.name, dir_fd=folder.fd) == f"{BUILDS}/{CURRENT}/{place.name}"
+    return False
+
+
+def _fetch(pour: PourFile, stream: str, size: int) -> bytes:
+    """A stream that is longer than `size` comes back empty, and is never read."""
+    with os.fdopen(os.memfd_create("cw-library", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING), "rb") as file:
+        os.ftruncate(file.fileno(), size)
+        fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
+        with suppress(PermissionError):
+            pour(FileRecord(0, "/", os.O_RDONLY, 0, 0, 0, carried=stream), file.fileno())
+            return file.read()
+    return b""

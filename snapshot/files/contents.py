@@ -1,0 +1,202 @@
+"""Files whose bytes a snapshot carries, because no other node has them or the job is about to change them.
+Holes are left out. :mod:`.evidence` chooses them."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from blake3 import blake3
+
+from cw_snapshot.snapshot.criu.images import O_ACCMODE
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, look
+from cw_snapshot.snapshot.kernel.mounts import parse_mounts
+from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE, Descriptor, Mapping
+
+_READ_BYTES = 16 << 20
+"""Bytes read between two deadline checks; takes 10 ms."""
+_ZEROS = bytes(1 << 20)
+
+Part = tuple[int, bytes | memoryview]
+
+
+class CarriedBytes:
+    """The bytes of a file in our memory, without its holes; a source like those of `spool`.
+
+    :param parts: offset, a multiple of the page size, and bytes of each piece, in order.
+    """
+
+    def __init__(self, parts: Sequence[Part], size: int) -> None:
+        self._parts = parts
+        self._starts = [start for start, _ in parts]
+        self.size = size
+
+    @classmethod
+    def read(
+        cls,
+        path: Path,
+        size: int,
+        in_time: Callable[[], None] = lambda: None,
+        spend: Callable[[int], None] = lambda _: None,
+        buffer: memoryview | None = None,
+    ) -> CarriedBytes:
+        """Read the first `size` bytes of a file.
+
+        :param in_time: called periodically; raises when it takes too long.
+        :param spend: called with the size of each piece before it is read; raises when that is too much.
+        :param buffer: holds as much of the file as it has room for, at the same offsets.
+        """
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # never wait for a lease
+        try:
+            parts: list[Part] = []
+            at, room = 0, len(buffer or b"") // STORED_PAGE * STORED_PAGE
+            while at < size and (data := _next_data(fd, at)) is not None:
+                # Whole pages: the blocks of a disk may be smaller.
+                at = min(size, -(-os.lseek(fd, data, os.SEEK_HOLE) // STORED_PAGE) * STORED_PAGE)
+                offset = data // STORED_PAGE * STORED_PAGE
+                while offset < at:
+                    in_time()
+                    spend(count := min(_READ_BYTES, (min(at, room) if offset < room else at) - offset))
+                    if buffer is not None and offset < room:
+                        piece = buffer[offset : offset + count]
+                        parts.append((offset, piece[: os.preadv(fd, [piece], offset)]))
+                    else:
+                        parts.append((offset, os.pread(fd, count, offset)))
+                    offset += count
+        finally:
+            os.close(fd)
+        return cls(parts, size)
+
+    @property
+    def parts(self) -> Sequence[Part]:
+        return self._parts
+
+    def is_in(self, path: Path) -> bool:
+        """Whether a file begins with these bytes."""
+        other = CarriedBytes.read(path, self.size)
+        if other.runs() == self.runs():
+            return list(other.parts) == list(self.parts)
+        return other.digest() == self.digest()  # its holes are elsewhere
+
+    def digest(self) -> str:
+        """BLAKE3 of the whole file, holes as zeros."""
+        hasher = blake3()
+        at = 0
+        for start, data in [*self._parts, (self.size, b"")]:
+            while at < start:
+                zeros = _ZEROS[: start - at]
+                hasher.update(zeros)
+                at += len(zeros)
+            hasher.update(data)
+            at += len(data)
+        return hasher.hexdigest()
+
+    def runs(self) -> Runs:
+        return [(start, -(-len(data) // STORED_PAGE) * STORED_PAGE) for start, data in self._parts]
+
+    def read_into(self, start: int, buffer: memoryview) -> None:
+        done = 0
+        while done < len(buffer):
+            index = bisect_right(self._starts, start + done) - 1
+            first, data = self._parts[index]
+            part = memoryview(data)[start + done - first :][: len(buffer) - done]
+            if not part:  # the rest of a part's last page
+                end = self._starts[index + 1] - start if index + 1 < len(self._starts) else len(buffer)
+                part = memoryview(bytes(min(end, len(buffer)) - done))
+            buffer[done : done + len(part)] = part
+            done += len(part)
+
+    def finish(self) -> None:
+        return
+
+
+def _next_data(fd: int, at: int) -> int | None:
+    try:
+        return os.lseek(fd, at, os.SEEK_DATA)
+    except OSError as error:
+        if error.errno == errno.ENXIO:  # only a hole is left
+            return None
+        raise
+
+
+def on_tmpfs(path: Path, root: Root = ROOT) -> bool:
+    """Whether a file's bytes live in memory only."""
+    try:
+        return look(path, root).st_dev in tmpfs_below(root)
+    except OSError:
+        return False
+
+
+def tmpfs_below(root: Root) -> set[int]:
+    """Device numbers of the tmpfs that a job with this root folder sees."""
+    return devices_below(root, ("tmpfs",))
+
+
+def devices_below(root: Root, kinds: Collection[str]) -> set[int]:
+    """Device numbers of the file systems of these types that a job with this root folder sees."""
+    return _devices(root.mountinfo if isinstance(root, ContainerRoot) else _mountinfo(os.getpid()), kinds)
+
+
+def tmpfs_devices(pid: int) -> set[int]:
+    """Device numbers of the tmpfs that a process has mounted."""
+    return _devices(_mountinfo(pid), ("tmpfs",))
+
+
+def _mountinfo(pid: int) -> bytes:
+    return (procfs.PROC / str(pid) / "mountinfo").read_bytes()
+
+
+def _devices(mountinfo: bytes, kinds: Collection[str]) -> set[int]:
+    return {mount.device for mount in parse_mounts(mountinfo) if mount.kind in kinds}
+
+
+@dataclass(frozen=True, slots=True)
+class InMemory:
+    """A linked file on a tmpfs that a process can change."""
+
+    identity: tuple[int, int]
+    """Device and inode."""
+    where: str
+    """`fd 3 -> /dev/shm/x` or `mapping /dev/shm/x`."""
+    size: int
+    stored_bytes: int
+    """Its size without holes, which is how much we read."""
+    mapped: bool
+
+
+def find(pid: int, descriptors: Sequence[Descriptor], mappings: Sequence[Mapping]) -> list[InMemory]:
+    """The files of a living process that would be carried, each one once."""
+    base = procfs.PROC / str(pid)
+    found: dict[tuple[int, int], InMemory] = {}
+    try:
+        devices = tmpfs_devices(pid)
+    except OSError:
+        return []
+
+    def look(path: Path, where: str, mapped: bool) -> None:
+        with suppress(OSError):  # closed or unmapped meanwhile
+            seen = path.stat()
+            if seen.st_dev in devices and stat.S_ISREG(seen.st_mode) and seen.st_nlink:
+                identity = seen.st_dev, seen.st_ino
+                made = InMemory(identity, where, seen.st_size, 512 * seen.st_blocks, mapped)
+                found.setdefault(identity, made)
+
+    for m in mappings:
+        if not m.private and m.inode and m.name.startswith("/") and "w" in m.perms:
+            look(base / "map_files" / f"{m.start:x}-{m.end:x}", f"mapping {m.name}", True)
+    for d in descriptors:
+        if d.target.startswith("/") and not d.target.startswith(("/dev/null", "/proc/")):
+            with suppress(OSError, ValueError, IndexError):
+                info = (base / "fdinfo" / str(d.fd)).read_text()
+                if int(info.partition("flags:")[2].split()[0], 8) & O_ACCMODE:
+                    look(base / "fd" / str(d.fd), f"fd {d.fd} -> {d.target}", False)
+    return list(found.values())

@@ -1,0 +1,218 @@
+"""The builds of our libraries below a standby folder (docs/internals/standby.md).
+
+All containers of a node load them, and snapshots add to them. So a build is named after its content, never
+changes, and stays only while somebody needs it. The lock and the claims are in the state directory: a
+container's root could hold a lock in the folder. If it was mounted writable, that root could also plant links
+there, so nothing below it is written or deleted through one.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import shutil
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from blake3 import blake3
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
+from cw_snapshot.snapshot.kernel.access.trusted_paths import look
+
+LIBRARIES = (
+    "libcwnccl.so",
+    "libcwnccl-named.so",
+    "libnccl-net-cwsnap.so",
+    "libnccl-profiler-cwsnap.so",
+    "libcwverbs.so",
+)
+BUILDS, CURRENT = "builds", "current"
+NAME = "[0-9a-f]{64}"
+MOST_BYTES = 64 << 20
+"""Of one build; five times ours."""
+MOST_BUILDS = 8
+"""That one owner's snapshots may have on a node at a time."""
+_AGENT, _DRAFT = "agent", ".draft"
+
+
+class TooManyBuildsError(CwError):
+    """This node has {count} builds of cw-snapshot's libraries from snapshots of {owner}, and takes no more.
+
+    Fix: end containers of that owner whose jobs other versions have started, or restore on another node.
+    """
+
+    code = "too-many-builds"
+    exit_code = ExitCode.REFUSED
+
+
+def name_of(files: Mapping[str, bytes]) -> str:
+    """The name of the build that has exactly these files."""
+    lines = (f"{name} {blake3(data).hexdigest()}\n" for name, data in sorted(files.items()))
+    return blake3("".join(lines).encode()).hexdigest()
+
+
+def _read(folder: Path) -> dict[str, bytes]:
+    return {name: (folder / name).read_bytes() for name in LIBRARIES if (folder / name).is_file()}
+
+
+def _claimant(pid: int) -> str:
+    return f"{pid}.{procfs.read_stat(pid).starttime}.{procfs.boot_id()}"
+
+
+def _link(path: Path, target: str) -> None:
+    new = path.with_name(f".{path.name}.new")
+    new.unlink(missing_ok=True)
+    new.symlink_to(target)
+    new.replace(path)
+
+
+@contextmanager
+def _real_folder(path: Path) -> Iterator[Path]:
+    """Make a folder, in place of a link if need be, and yield a name for it that nobody can redirect."""
+    if path.is_symlink():
+        path.unlink()
+    path.mkdir(exist_ok=True)
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    try:
+        os.fchmod(fd, 0o755)
+        yield procfs.PROC / f"self/fd/{fd}"
+    finally:
+        os.close(fd)
+
+
+class Builds:
+    """Those of one standby folder.
+
+    :param records: holds the link `folder`, the lock, and a file `BUILD.CLAIMANT` for each claim.
+    """
+
+    def __init__(self, records: Path) -> None:
+        self._records = records
+        self._folder = (records / "folder").readlink()
+        self._builds = self._folder / BUILDS
+
+    @classmethod
+    def offer(cls, registry: Path, folder: Path, installed: Path) -> None:
+        """For an agent that starts: make the `installed` libraries the current build, and drop unused ones.
+
+        :param registry: a private folder, with the records of all standby folders.
+        """
+        folder = folder.resolve()
+        records = registry / blake3(os.fsencode(folder)).hexdigest(8)
+        records.mkdir(mode=0o700, exist_ok=True)
+        if not (records / "folder").is_symlink():
+            for unknown in folder.glob(f"{BUILDS}/[0-9a-f]*"):  # their claims were lost
+                (records / f"{unknown.name}.{_AGENT}").touch()
+            _link(records / "folder", str(folder))
+        cls(records)._install(_read(installed))
+
+    @classmethod
+    def seen_at(cls, registry: Path | None, path: str | Path, root: ContainerRoot) -> Builds | None:
+        """The standby folder that a container has at `path`, if it is one that an agent offers."""
+        for link in registry.glob("*/folder") if registry else ():
+            with suppress(OSError):
+                if os.path.samestat(link.stat(), look(path, root)) and (link / BUILDS / CURRENT).exists():
+                    return cls(link.parent)
+        return None
+
+    @property
+    def current(self) -> str:
+        """The agent's own build."""
+        return str((self._builds / CURRENT).readlink())
+
+    def claim_current(self, pid: int) -> str:
+        """Keep the agent's own build while a process lives. Returns its name."""
+        with self._locked() as builds:
+            self._claim(build := self.current, pid)
+            self._sweep(builds)
+        return build
+
+    def claim(self, build: str, pid: int, owner: str, files: Mapping[str, bytes] | None = None) -> bool:
+        """Keep a build while a process lives. Returns whether it is there.
+
+        :param files: make it from these, if it is theirs.
+        :raises TooManyBuildsError: its owner has had their share.
+        """
+        with self._locked() as builds:
+            self._sweep(builds, spared=build)
+            if not (self._records / f"{build}.{_AGENT}").exists():
+                theirs = {c.name.partition(".")[0] for c in self._claims() if c.read_text() == owner}
+                if len(theirs - {build}) >= MOST_BUILDS:
+                    raise TooManyBuildsError(count=len(theirs), owner=owner)
+                self._claim(build, pid, owner)
+            else:
+                self._claim(build, pid)
+            if files is not None and name_of(files) == build:
+                self._add(builds, build, files)
+            return self._has(build)
+
+    @contextmanager
+    def _locked(self) -> Iterator[Path]:
+        """Yields the folder of the builds, for changing it."""
+        with (self._records / "lock").open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            with _real_folder(self._builds) as builds:
+                yield builds
+
+    def _claims(self) -> list[Path]:
+        return list(self._records.glob("[0-9a-f]*.*"))
+
+    def _claim(self, build: str, pid: int, charged: str = "") -> None:
+        (self._records / f"{build}.{_claimant(pid)}").write_text(charged)
+
+    def _has(self, build: str) -> bool:
+        return name_of(_read(self._builds / build)) == build and (self._builds / build).is_dir()
+
+    def _add(self, builds: Path, build: str, files: Mapping[str, bytes]) -> None:
+        if self._has(build):
+            return
+        for damaged in (_DRAFT, build):
+            shutil.rmtree(builds / damaged, ignore_errors=True)
+        with _real_folder(builds / _DRAFT) as draft:
+            for name, data in files.items():
+                with (draft / name).open("xb") as file:
+                    file.write(data)
+                    os.fchmod(file.fileno(), 0o755)
+        (builds / _DRAFT).rename(builds / build)
+
+    def _install(self, files: Mapping[str, bytes]) -> None:
+        build = name_of(files)
+        with self._locked() as builds:
+            (self._records / f"{build}.{_AGENT}").touch()
+            self._add(builds, build, files)
+            _link(builds / CURRENT, build)
+            # Through the links below, a container can load an agent's build without a claim.
+            for old in _unmapped({claim.stem for claim in self._records.glob(f"*.{_AGENT}")} - {build}):
+                (self._records / f"{old}.{_AGENT}").unlink()
+            self._sweep(builds)
+        for name in files:
+            # A file of this name is an earlier release's, whose jobs and snapshots need it where it is.
+            if not os.path.lexists(self._folder / name):
+                (self._folder / name).symlink_to(f"{BUILDS}/{CURRENT}/{name}")
+
+    def _sweep(self, builds: Path, spared: str = "") -> None:
+        needed = {spared}
+        for claim in self._claims():
+            build, _, claimant = claim.name.partition(".")
+            with suppress(procfs.ProcessGoneError):
+                if claimant == _AGENT or claimant == _claimant(int(claimant.partition(".")[0])):
+                    needed.add(build)
+                    continue
+            claim.unlink()
+        for folder in builds.iterdir():
+            if re.fullmatch(NAME, folder.name) and folder.name not in needed:
+                shutil.rmtree(folder, ignore_errors=True)
+
+
+def _unmapped(builds: set[str]) -> set[str]:
+    for maps in procfs.PROC.glob("[0-9]*/maps"):
+        if not builds:
+            break
+        with suppress(OSError):
+            text = maps.read_bytes()
+            builds = {build for build in builds if f"/{BUILDS}/{build}/".encode() not in text}
+    return builds

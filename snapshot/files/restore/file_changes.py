@@ -1,0 +1,219 @@
+"""Applying the decisions about a job's files, and adapting criu's images to them.
+
+The job's user may rename things meanwhile, so every change goes through a descriptor. A new file gets its
+name last: a killed restore never replaces a whole file with a partial one.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import stat
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.restore.comparison import FilesDifferError, foreign, redirected, same_prefix
+from cw_snapshot.snapshot.files.restore.rules import Act, Decision
+from cw_snapshot.snapshot.kernel.access.credentials import acting_as, reopen, set_owner_and_mode
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, Held, exists, hold, look
+
+PourFile = Callable[[FileRecord, int], None]
+"""Writes the bytes of a carried file from the snapshot to the descriptor of a new file."""
+_LONGEST_STEM = 200
+"""Bytes; leaves room for a suffix within NAME_MAX."""
+_Fill = Callable[[int], None]
+
+
+@dataclass(frozen=True, slots=True)
+class ImageEdit:
+    """A change to one regular file's entry in files.img."""
+
+    name: str | None = None
+    any_size: bool = False
+    """Let criu accept the file with any size and mode."""
+    pos: int | None = None
+
+
+def apply(
+    decisions: Sequence[Decision],
+    *,
+    pour: PourFile,
+    redirect_to: Path | None,
+    tag: str,
+    notes: list[str],
+    own: Path | None = None,
+    root: Root = ROOT,
+) -> dict[int, ImageEdit]:
+    """Bring the files into the state that was decided.
+
+    :param tag: goes into the names of the backups saved next to a file.
+    :param own: the incarnation's folder, which gets the snapshot's cw-ranks and libraries of ours.
+    :param notes: receives a line for each action immediately, because the next one may fail.
+    :returns: what must change in the images, by file id.
+    """
+    edits: dict[int, ImageEdit] = {}
+    done: set[str] = set()
+    ours: dict[str, Path] = {}
+    for decision in decisions:
+        record = decision.record
+        if decision.act in (Act.USE, Act.OLD_COPY):
+            continue
+        moved = redirected(record, redirect_to) if decision.act is Act.REDIRECT and redirect_to else None
+        if decision.act is Act.REDIRECT and record.our_launcher and own is not None:
+            moved = ours.setdefault(record.path, _place_for(Path(record.path).name, own, ours.values()))
+        if record.path not in done:
+            done.add(record.path)
+            notes += _change(decision, moved or Path(record.path), pour, tag, root)
+        edits[record.id] = ImageEdit(str(moved), bool(acting_as())) if moved else ImageEdit(any_size=True)
+        if decision.act is Act.KEEP:
+            end = look(record.path, root).st_size if record.pos >= record.size else None
+            edits[record.id] = ImageEdit(any_size=True, pos=end)
+            where = f"at its old offset, {record.pos}" if end is None else f"at its new end, {end}"
+            notes.append(f"kept {record.path}; the job continues {where}")
+    return edits
+
+
+def _place_for(name: str, own: Path, taken: Collection[Path]) -> Path:
+    """A job may map two builds of a library: its snapshot's, and the installed one in newer processes."""
+    usual = own / "native" / name
+    return own / str(len(taken)) / "native" / name if usual in taken else usual
+
+
+def _change(decision: Decision, path: Path, pour: PourFile, tag: str, root: Root) -> Iterator[str]:
+    """Make the change that a file needs, and describe it."""
+    record = decision.record
+    fill = partial(
+        pour if record.carried else partial(_copy_head, root, decision.source or record.path), record
+    )
+    match decision.act:
+        case Act.CREATE:
+            _create_as_it_was(root, path, record, fill)
+            yield f"created {path}" + (
+                f" from the first part of {decision.source}" if decision.source else ""
+            )
+        case Act.CREATE_EMPTY | Act.KEEP if decision.creates:
+            with suppress(FileExistsError):  # another tree of the job shares it
+                create(root, path, replace(record, mtime_ns=0), lambda _: None)
+            yield f"created {path}"
+        case Act.REWIND:
+            saved = _unused(path, f".cw-tail-{tag}", root)
+            with _regular(root, record.path, record, decision.inode) as file:
+                private = replace(record, mode=0o600, mtime_ns=0)
+                create(root, saved, private, partial(_copy, file, record.size, file.stat.st_size))
+                with os.fdopen(reopen(file.fd, os.O_WRONLY), "wb") as cut:
+                    cut.truncate(record.size)
+            yield f"cut {path} back to {record.size} bytes, the tail is in {saved}"
+        case Act.REWRITE:
+            # A new file: another process that has the old one mapped must not see it change.
+            saved = path.with_name(backup_name(path, tag, root))
+            _create_as_it_was(root, path, record, fill, aside=saved.name)
+            yield f"rewrote {path}, its former content is in {saved}"
+        case Act.REDIRECT:
+            create(root, path, record, fill)
+            yield f"redirected {record.path} to {path}"
+    if decision.unproven:
+        yield f"{record.path}: its first {record.size} bytes could not be fully compared with the snapshot"
+
+
+def backup_name(path: str | Path, tag: str, root: Root = ROOT) -> str:
+    """The name that a file would get if :func:`apply` rewrote it now."""
+    return _unused(Path(path), f".cw-{tag}", root).name
+
+
+def _unused(beside: Path, suffix: str, root: Root) -> Path:
+    """Add a suffix to the name, plus a number if that exists, so that no backup is overwritten."""
+    path = beside.with_name(os.fsdecode(os.fsencode(beside.name)[:_LONGEST_STEM]) + suffix)
+    number, found = 1, path
+    while exists(found, root):
+        number += 1
+        found = path.with_name(f"{path.name}.{number}")
+    return found
+
+
+@contextmanager
+def _regular(root: Root, path: str, record: FileRecord, inode: int = 0) -> Iterator[Held]:
+    """Hold a file of the record's owner; with `inode`, exactly the one that the decision covers."""
+    with hold(path, root) as file:
+        now = file.stat
+        if not stat.S_ISREG(now.st_mode) or foreign(record, now) or inode not in (0, now.st_ino):
+            raise FilesDifferError(count=1, evidence=[f"{path}: it was replaced during the restore"])
+        yield file
+
+
+def _copy_head(root: Root, source: str, record: FileRecord, target: int) -> None:
+    with _regular(root, source, record) as file:
+        _copy(file, 0, record.size, target)
+
+
+def _copy(file: Held, start: int, end: int, target: int) -> None:
+    with os.fdopen(reopen(file.fd, os.O_RDONLY), "rb", buffering=0) as source:
+        while start < end:
+            if not (count := os.sendfile(target, source.fileno(), start, end - start)):
+                raise OSError(errno.EIO, "it shrank while it was copied", os.readlink(file.path))
+            start += count
+
+
+def _create_as_it_was(root: Root, path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
+    try:
+        create(root, path, record, fill, aside)
+    except FileExistsError:
+        with _regular(root, str(path), record) as file:  # another tree of the job may have made it just now
+            if not record.append and (file.stat.st_size != record.size or not same_prefix(record, file)):
+                raise
+
+
+def create(root: Root, path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
+    """Make a file with the owner, mode and time of a record.
+
+    :param aside: the name for the file that is there now; without one, FileExistsError.
+    """
+    with hold(path.parent, root, make=0o755) as folder:
+        draft, final = folder.path / f".cw-new-{secrets.token_hex(8)}", folder.path / path.name
+        try:
+            fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            try:
+                fill(fd)
+                set_owner_and_mode(fd, record.uid, record.gid, stat.S_IMODE(record.mode))
+                if record.mtime_ns:
+                    os.utime(fd, ns=(record.mtime_ns, record.mtime_ns))
+            finally:
+                os.close(fd)
+            if aside and not os.path.lexists(folder.path / aside):  # else another tree has saved it
+                with suppress(FileNotFoundError):
+                    final.rename(folder.path / aside)
+            # Neither link(2) nor RENAME_NOREPLACE works on every shared file system.
+            if os.path.lexists(final):
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
+            draft.rename(final)
+        except OSError as error:
+            raise OSError(error.errno, error.strerror or str(error), str(path)) from error
+        finally:
+            with suppress(OSError):
+                draft.unlink()
+
+
+def edit_images(folder: Path, edits: dict[int, ImageEdit]) -> None:
+    """Apply edits to files.img in `folder`."""
+    if not edits:
+        return
+    path = folder / "files.img"
+    entries = images.load(path, "fdinfo", "file_entry")
+    for entry in entries:
+        edit = edits.get(entry.id) if entry.HasField("reg") else None
+        if edit is None:
+            continue
+        if edit.name is not None:
+            entry.reg.name = edit.name
+        if edit.any_size:
+            entry.reg.ClearField("size")
+            entry.reg.ClearField("mode")
+        if edit.pos is not None:
+            entry.reg.pos = edit.pos
+    images.store(path, entries)

@@ -1,0 +1,144 @@
+"""Before a restore, recreating the places that criu needs and that vanished with the job.
+
+We recreate only what the job evidently created itself, and only in volatile locations
+(:data:`.records.VOLATILE`). If anything else is missing, the restore is refused before a task exists.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.restore.rules import Act, Decision
+from cw_snapshot.snapshot.files.take.required_paths import Need, Place
+from cw_snapshot.snapshot.kernel.access.credentials import set_owner_and_mode
+from cw_snapshot.snapshot.kernel.access.roots import Root, viewer
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, hold, look, resolve
+from cw_snapshot.snapshot.network.socket_peers import unix_listeners
+
+_SUN_PATH = 108
+"""unix(7)."""
+_KINDS = {
+    Need.FOLDER: (stat.S_ISDIR, "directory"),
+    Need.ABOVE: (stat.S_ISDIR, "directory"),
+    Need.FIFO: (stat.S_ISFIFO, "FIFO"),
+    Need.SOCKET: (stat.S_ISSOCK, "socket"),
+}
+
+
+def decide(place: Place, mode: int | None, *, busy: bool = False) -> tuple[Act, str]:
+    """What to do about a place, and why.
+
+    :param mode: the mode of what is there now; None if nothing is.
+    :param busy: somebody listens there.
+    """
+    is_right, kind = _KINDS[place.need]
+    if mode is None:
+        if place.need is Need.SOCKET:
+            return Act.USE, ""
+        if place.volatile and place.made:
+            return Act.CREATE, f"it is gone{_lost(place)}"
+        return Act.REFUSE, f"the {kind} does not exist{_lost(place)}"
+    if not is_right(mode):
+        return Act.REFUSE, f"it is not a {kind} now"
+    if busy:
+        return Act.REFUSE, "a process outside this job listens there; kill it"
+    return Act.USE, ""
+
+
+def _lost(place: Place) -> str:
+    return f", and {place.entries} file(s) that it had are not in the snapshot" if place.entries else ""
+
+
+def decide_all(places: Iterable[Place], root: Root = ROOT, owner: int = 0) -> list[Decision]:
+    """Decide about every place; nothing is changed.
+
+    :param owner: the job's. An earlier restore may have made another user's place in that name.
+    """
+    listeners = unix_listeners(viewer(root))
+    decisions = []
+    for place in places:
+        try:
+            now = look(place.path, root)
+            act, why = decide(place, now.st_mode, busy=place.path in listeners)
+            if place.mode and now.st_uid not in (0, place.uid, owner):
+                act, why = Act.REFUSE, f"it belongs to uid {now.st_uid}, and belonged to uid {place.uid}"
+        except FileNotFoundError:
+            act, why = decide(place, None)
+        except OSError as error:
+            act, why = Act.REFUSE, f"it can't be opened: {error.strerror}"
+        decisions.append(Decision(_as_file(place), act, why))
+    return decisions
+
+
+def _as_file(place: Place) -> FileRecord:
+    """Places are reported and refused together with the files."""
+    return FileRecord(0, place.path, os.O_RDONLY, 0, 0, place.mode, place.uid, place.gid)
+
+
+def make(places: Sequence[Place], decisions: Sequence[Decision], notes: list[str], root: Root = ROOT) -> None:
+    """Create the places as decided, with their owner and mode.
+
+    :param notes: receives a line for each place immediately, because the next one may fail.
+    """
+    decided = {decision.record.path: decision for decision in decisions}
+    for place in sorted(places, key=lambda place: place.path):  # folders before what is in them
+        if (decision := decided.get(place.path)) and decision.act is Act.CREATE:
+            path = Path(place.path)
+            with hold(path.parent, root, make=0o755) as parent, suppress(FileExistsError):
+                _make_one(place, parent.fd, path.name)
+                notes.append(f"made {place.path} again; {decision.why}")
+
+
+def forget_modes(folder: Path) -> None:
+    """Make criu accept folders and FIFOs with any mode. It would refuse a changed mode (criu/files-reg.c,
+    open_path), such as that of `/` on another machine, although nothing depends on it.
+
+    :param folder: criu's images.
+    """
+    path = folder / "files.img"
+    entries = images.load(path, "fdinfo", "file_entry")
+    for entry in entries:
+        if entry.HasField("reg") and (stat.S_ISDIR(entry.reg.mode) or stat.S_ISFIFO(entry.reg.mode)):
+            entry.reg.ClearField("mode")
+    images.store(path, entries)
+
+
+def resolve_socket_names(folder: Path, root: Root) -> None:
+    """Take links such as /var/run out of the names of unix sockets, for a criu that follows none.
+
+    :param folder: criu's images.
+    """
+    path = folder / "files.img"
+    entries = images.load(path, "fdinfo", "file_entry")
+    for usk in (entry.usk for entry in entries if entry.usk.name[:1] not in (b"", b"\0")):
+        name = Path("/", os.fsdecode(usk.name_dir), os.fsdecode(usk.name.partition(b"\0")[0]))
+        with suppress(OSError):  # criu reports it, if it needs the folder
+            real = Path(resolve(name.parent, root), name.name)
+            if real != name and len(os.fsencode(real)) < _SUN_PATH:
+                usk.name = os.fsencode(real) + b"\0"
+                usk.ClearField("name_dir")
+    images.store(path, entries)
+
+
+def _make_one(place: Place, parent: int, name: str) -> None:
+    if place.need is Need.FIFO:
+        os.mkfifo(name, 0o600, dir_fd=parent)
+        flags = os.O_RDWR | os.O_NONBLOCK
+    else:
+        os.mkdir(name, 0o700, dir_fd=parent)
+        flags = os.O_RDONLY | os.O_DIRECTORY
+    made = os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+    try:
+        now = os.fstat(made)
+        if now.st_uid != os.geteuid() or not (stat.S_ISFIFO(now.st_mode) or os.listdir(made) == []):
+            raise OSError(errno.ESTALE, "it was replaced while it was being created", place.path)
+        set_owner_and_mode(made, place.uid, place.gid, place.mode or 0o700)
+    finally:
+        os.close(made)

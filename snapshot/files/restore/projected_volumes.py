@@ -1,0 +1,44 @@
+"""Files of Kubernetes' ConfigMap, Secret and projected volumes, such as a script that a shell holds open.
+
+The kubelet keeps them in a folder named after the time it wrote them, behind the link `..data`
+(pkg/volume/util/atomic_writer.go). The kernel reports the real path, which differs in every pod.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import absolute
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+
+_DATED = r"\.\.\d{4}(?:_\d\d){5}\.\d+"
+_PATH = re.compile(rf"(.*?)/{_DATED}(/.*|)", re.ASCII)
+
+
+def new_paths(paths: Iterable[str], root: ContainerRoot) -> dict[str, str]:
+    """Where this container has those of `paths` that lie in such a folder."""
+    found = {}
+    for path in paths:
+        if path.isprintable() and (match := _PATH.fullmatch(path)):  # criu's images hold UTF-8 only
+            volume, rest = match.groups()
+            with suppress(OSError), hold(volume, root) as folder:
+                if re.fullmatch(_DATED, now := os.readlink("..data", dir_fd=folder.fd), re.ASCII):
+                    found[path] = f"{volume}/{now}{rest}"
+    return found
+
+
+def rename(folder: Path, paths: Mapping[str, str]) -> None:
+    """Put the result of :func:`new_paths` into criu's images in `folder`."""
+    if not paths:
+        return
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    for entry in entries:
+        if new := paths.get(absolute(entry.reg.name)):
+            entry.reg.name = new
+    images.store(folder / "files.img", entries)

@@ -1,0 +1,354 @@
+"""Files that are open under a deleted name but still have another name.
+
+glibc makes every named semaphore this way (sysdeps/pthread/sem_open.c): it creates sem.XXXXXX, links it to
+sem.NAME and deletes the first name, which /proc keeps showing. Programs that replace files atomically do the
+same, as do package managers that link their files out of a cache.
+
+criu would give such a file a link of its own, which is gone when the job resumes. Our library in criu makes
+none and records which file it was for (criu_cow_c/dump_fixes/unlinked_files.c). Here the file gets the name
+that it still has in the folder of the deleted one. If it has none and the job only reads it, the snapshot
+carries its bytes like those of a deleted file.
+
+On NFS a deleted file has a name (.nfsXXXX) as long as it is open, by which criu would link it. Its bytes are
+carried too, but are copied in the pause: the job may write it.
+
+We look the names up before the stop and list them in the file `links` next to the images, one per line:
+
+    named DEV INO WRITTEN PATH      the name that stays, in JSON; WRITTEN is 1 if the job can change the file
+    copied DEV INO SIZE MTIME GHOST its bytes are in criu's image of that ghost
+    link N DEV INO SIZE MTIME       from criu: link_remap.N was to be this file
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import stat
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.images import O_ACCMODE
+from cw_snapshot.snapshot.files.records import absolute, under
+from cw_snapshot.snapshot.files.special import ghosts
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.roots import Root, of_process
+from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, hold, look_at_name
+from cw_snapshot.snapshot.kernel.procfs import PROC, Descriptor, Mapping, ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import Member
+
+NOTES = "links"
+_DELETED = " (deleted)"
+_LINKED, _GHOST = 0, 1
+"""criu/images/remap-file-path.proto."""
+_DELETED_ON_NFS = re.compile(r"\.nfs[0-9a-f]{24}")
+"""criu/files-reg.c, is_sillyrename_name."""
+_FIRST_COPY = 1 << 16
+"""criu counts its own ghosts from 1."""
+_MEMORY_PARTS = 4
+"""A copy may use at most the available memory divided by this."""
+
+Identity = tuple[int, int]
+"""Device and inode."""
+
+
+class NamelessFileError(CwError):
+    """{path} is open and deleted; no other name of the file was found, and its bytes could not be copied. The
+    job keeps running.
+
+    Fix: `cw-snapshot take --plan` says what to do about the file.
+    """
+
+    code = "nameless-file"
+    exit_code = ExitCode.ABORTED
+
+
+@dataclass(frozen=True, slots=True)
+class LinkedFile:
+    """A file that a process has open or mapped by a deleted name, and that has another one."""
+
+    identity: Identity
+    deleted: str
+    """The name, absolute as the process sees it."""
+    where: str
+    """`fd 3 -> …` or `mapping …`."""
+    path: Path
+    """A path by which we can open it."""
+    size: int
+    mtime_ns: int
+    written: bool
+    """The process can change it."""
+    read: bool
+    """It has a descriptor, by which it would see others change it."""
+
+
+def find(pid: int, descriptors: Sequence[Descriptor], mappings: Sequence[Mapping]) -> list[LinkedFile]:
+    """Find a living process's linked files, each one once."""
+    base = PROC / str(pid)
+    found: dict[Identity, LinkedFile] = {}
+
+    def look(name: str, where: str, path: Path, written: bool, read: bool) -> None:
+        seen = path.stat()
+        if stat.S_ISREG(seen.st_mode) and seen.st_nlink and not _is_called(pid, name, seen):
+            identity = seen.st_dev, seen.st_ino
+            one = LinkedFile(
+                identity,
+                name.removesuffix(_DELETED),
+                where,
+                path,
+                seen.st_size,
+                seen.st_mtime_ns,
+                written,
+                read,
+            )
+            before = found.get(identity, one)
+            found[identity] = replace(before, written=before.written or written, read=before.read or read)
+
+    for d in descriptors:
+        if _is_deleted(d.target):
+            with suppress(OSError, ValueError, IndexError):  # closed meanwhile
+                info = (base / "fdinfo" / str(d.fd)).read_text()
+                writes = int(info.partition("flags:")[2].split()[0], 8) & O_ACCMODE != os.O_RDONLY
+                look(d.target, f"fd {d.fd} -> {d.target}", base / "fd" / str(d.fd), writes, True)
+    for m in mappings:
+        if m.inode and _is_deleted(m.name):
+            with suppress(OSError):
+                path = base / "map_files" / f"{m.start:x}-{m.end:x}"
+                look(m.name, f"mapping {m.name}", path, not m.private and "w" in m.perms, False)
+    return list(found.values())
+
+
+def _is_deleted(name: str) -> bool:
+    return name.startswith("/") and name.endswith(_DELETED)
+
+
+def _is_called(pid: int, name: str, seen: os.stat_result) -> bool:
+    """Whether the suffix is really part of the file's name."""
+    try:
+        now = look_at_name(name, of_process(pid))
+    except (OSError, ProcessGoneError):
+        return False
+    return (now.st_dev, now.st_ino) == (seen.st_dev, seen.st_ino)
+
+
+def other_name(root: Root, deleted: str, identity: Identity) -> str | None:
+    """A name that a file has in the folder of its deleted one, absolute as the job sees it.
+
+    :param root: our path to the job's file system root.
+    """
+    folder = str(Path(deleted).parent)
+    with suppress(OSError), hold(folder, root) as held, os.scandir(held.path) as entries:
+        for entry in entries:
+            if entry.inode() != identity[1] or not _fits_an_image(entry.name):
+                continue
+            now = entry.stat(follow_symlinks=False)
+            if (now.st_dev, now.st_ino) == identity:
+                return str(Path(folder, entry.name))
+    return None
+
+
+def _other_name_for(pid: int, one: LinkedFile) -> str | None:
+    try:
+        return other_name(of_process(pid), one.deleted, one.identity)
+    except (OSError, ProcessGoneError):
+        return None
+
+
+def _fits_an_image(name: str) -> bool:
+    try:
+        name.encode()
+    except UnicodeEncodeError:  # os.fsdecode's stand-in for what is not UTF-8
+        return False
+    return True
+
+
+def findings(
+    who: str, pid: int, descriptors: Sequence[Descriptor], mappings: Sequence[Mapping]
+) -> Iterator[Finding]:
+    """Findings about a process's linked files that a snapshot can't capture as they are."""
+    for one in find(pid, descriptors, mappings):
+        if _other_name_for(pid, one) is not None:
+            continue
+        if not _can_be_copied(one):
+            yield Finding(
+                "deleted-link",
+                Severity.REFUSAL,
+                "the name by which a file was opened is deleted; the file has another one, but not in that "
+                "folder, and a restore could not find it",
+                f"{who} {one.where}",
+                f"give it a name there: {_link_command(pid, one)}",
+            )
+        elif one.read:
+            yield Finding(
+                "deleted-link",
+                Severity.WARNING,
+                "the name of a file that the job reads is deleted, and it has no other one in that folder: a "
+                "restored job reads a copy as of the snapshot",
+                f"{who} {one.where}",
+            )
+
+
+def _can_be_copied(one: LinkedFile) -> bool:
+    return not one.written and one.size <= procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS
+
+
+def _link_command(pid: int, one: LinkedFile) -> str:
+    """A command that gives a file a name again. Both paths go through the process: the kernel links only
+    within one mount."""
+    root = PROC / str(pid) / "root"
+    target = under(root, one.deleted)
+    if exists(one.deleted, root):
+        target = target.with_name(f"{target.name}.{one.identity[1]}")
+    command = f"ln -L {one.path} {shlex.quote(str(target))}"
+    if exists(Path(one.deleted).parent, root):
+        return command
+    return f"mkdir -p {shlex.quote(str(target.parent))} && {command}"
+
+
+def prepare(folder: Path, members: Iterable[Member]) -> None:
+    """Before the stop: find the names that a dump will need, and copy the files that have none.
+
+    :param folder: where criu's images will be.
+    """
+    found: dict[Identity, tuple[LinkedFile, int]] = {}
+    for member in members:
+        with suppress(ProcessGoneError):
+            for one in find(member.pid, procfs.descriptors(member.pid), procfs.mappings(member.pid)):
+                before, _ = found.get(one.identity, (one, 0))
+                found[one.identity] = replace(before, written=before.written or one.written), member.pid
+    number = _FIRST_COPY
+    with (folder / NOTES).open("w", encoding="utf-8") as notes:
+        for identity, (one, pid) in found.items():
+            device, inode = identity
+            name = _other_name_for(pid, one)
+            if name is not None:
+                notes.write(_named(identity, name, written=one.written))
+            elif not one.written:
+                number += 1
+                with suppress(FileNotFoundError):  # the process has exited, or closed it
+                    _copy(folder, number, one.path, identity)
+                    notes.write(f"copied {device} {inode} {one.size} {one.mtime_ns} {number}\n")
+
+
+def _copy(folder: Path, number: int, file: Path, identity: Identity) -> None:
+    """Make a ghost of exactly this inode: the job's user can point `file` at what only root may read."""
+    fd = os.open(file, os.O_PATH | os.O_CLOEXEC)
+    try:
+        seen = os.fstat(fd)
+        if (seen.st_dev, seen.st_ino) != identity or not stat.S_ISREG(seen.st_mode):
+            raise FileNotFoundError(f"{file} has been replaced")
+        ghosts.write_image(folder, number, PROC / "self/fd" / str(fd))
+    finally:
+        os.close(fd)
+
+
+def _named(identity: Identity, name: str, *, written: bool) -> str:
+    device, inode = identity
+    return f"named {device} {inode} {written:d} {json.dumps(name)}\n"
+
+
+class _Notes:
+    """What :func:`prepare` and criu have recorded."""
+
+    def __init__(self, folder: Path) -> None:
+        self.names: dict[Identity, str] = {}
+        self.written: set[str] = set()
+        self.copies: dict[tuple[int, ...], int] = {}
+        self.links: dict[int, tuple[int, ...]] = {}
+        path = folder / NOTES
+        for line in path.read_text(encoding="utf-8").split("\n") if path.exists() else []:
+            kind, _, rest = line.partition(" ")
+            if kind == "named":
+                device, inode, written, text = rest.split(" ", 3)
+                name = self.names[int(device), int(inode)] = json.loads(text)
+                if written == "1":
+                    self.written.add(name)
+            elif kind == "copied":
+                *file, number = map(int, rest.split())
+                self.copies[tuple(file)] = number
+            elif kind == "link":
+                link, *file = map(int, rest.split())
+                self.links[link] = tuple(file)
+
+    def next_copy(self) -> int:
+        return max(self.copies.values(), default=_FIRST_COPY) + 1
+
+
+def mend(folder: Path, root: Root, members: Sequence[Member] = ()) -> list[Finding]:
+    """Replace criu's links with the files' remaining names, while the job is stopped.
+
+    :param folder: criu's images.
+    :param root: our path to the job's file system root.
+    :param members: the stopped processes, for files that they have opened or changed since :func:`prepare`.
+    :raises NamelessFileError: a file has no reachable name, and the job can change it.
+    """
+    remapped = folder / "remap-fpath.img"
+    if not remapped.exists():
+        return []
+    remaps = images.load(remapped, "remap_file_path", "remap_file_path_entry")
+    linked = {entry.orig_id: entry for entry in remaps if entry.remap_type == _LINKED}
+    if not linked:
+        return []
+    notes = _Notes(folder)
+    files = images.load(folder / "files.img", "fdinfo", "file_entry")
+    for file in files:
+        if (remap := linked.get(file.id)) is None:
+            continue
+        seen = notes.links.get(remap.remap_id, (0, 0))
+        deleted = absolute(file.reg.name)
+        if _DELETED_ON_NFS.fullmatch(Path(deleted).name):
+            if seen not in notes.copies:
+                notes.copies[seen] = _copy_now(folder, notes, root, deleted, (seen[0], seen[1]))
+            remap.remap_type, remap.remap_id = _GHOST, notes.copies[seen]
+        elif name := _name_of(notes, root, deleted, (seen[0], seen[1])):
+            file.reg.name = name
+        else:
+            if seen not in notes.copies:
+                notes.copies[seen] = _copy_late(folder, notes, members, deleted, (seen[0], seen[1]))
+            remap.remap_type, remap.remap_id = _GHOST, notes.copies[seen]
+    links = set(notes.links)
+    images.store(folder / "files.img", [file for file in files if file.id not in links])
+    images.store(remapped, [entry for entry in remaps if entry.remap_type != _LINKED])
+    return []
+
+
+def _copy_late(folder: Path, notes: _Notes, members: Sequence[Member], file: str, identity: Identity) -> int:
+    linked = (one for m in members for one in find(m.pid, procfs.descriptors(m.pid), procfs.mappings(m.pid)))
+    held = [one for one in linked if one.identity == identity]
+    if not held or not all(map(_can_be_copied, held)):
+        raise NamelessFileError(path=file)
+    _copy(folder, number := notes.next_copy(), held[0].path, identity)
+    return number
+
+
+def _copy_now(folder: Path, notes: _Notes, root: Root, file: str, identity: Identity) -> int:
+    number = notes.next_copy()
+    try:
+        with hold(file, root) as held:
+            _copy(folder, number, held.path, identity)
+    except OSError as error:  # root may be nobody there
+        raise NamelessFileError(path=file, evidence=[str(error)]) from error
+    return number
+
+
+def _name_of(notes: _Notes, root: Root, deleted: str, identity: Identity) -> str | None:
+    name = notes.names.get(identity)
+    if name is not None:
+        with suppress(OSError):
+            now = look_at_name(name, root)
+            if (now.st_dev, now.st_ino) == identity:
+                return name
+    if (name := other_name(root, deleted, identity)) is not None:
+        notes.names[identity] = name  # of all who have it open
+    return name
+
+
+def written(folder: Path) -> set[str]:
+    """The names that :func:`prepare` found for files which the job may change through a mapping."""
+    return _Notes(folder).written

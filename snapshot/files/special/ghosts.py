@@ -1,0 +1,134 @@
+"""Ghosts: deleted files of a job, whose bytes are in criu's images.
+
+criu recreates them next to the deleted name while it restores, and leaves them behind if it is killed. It
+names them `PATH.cr.ID.ghost` and refuses to use one that exists (criu/files-reg.c, ghost_path and
+mkreg_ghost); if the folder is gone, it uses the nearest ancestor (trim_last_parent).
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import struct
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, absolute
+from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, hold, look
+
+_GHOST = 1
+"""criu/images/remap-file-path.proto."""
+
+
+_MAGIC = struct.pack("<II", 0x54564319, 0x52583605)
+"""criu/include/magic.h: IMG_COMMON_MAGIC, GHOST_FILE_MAGIC."""
+_SIZE = struct.Struct("<I")
+
+
+def write_image(folder: Path, number: int, file: Path) -> None:
+    """Write the image of a ghost (criu/files-reg.c, dump_ghost_file).
+
+    :param number: the ghost's id in its remap entries.
+    :param file: the source of its bytes, owner, mode and times.
+    """
+    with file.open("rb") as source:
+        seen = os.fstat(source.fileno())
+        entry = images.message("ghost_file", "ghost_file_entry")(
+            uid=seen.st_uid, gid=seen.st_gid, mode=seen.st_mode
+        )
+        for time, nanoseconds in ((entry.atim, seen.st_atime_ns), (entry.mtim, seen.st_mtime_ns)):
+            time.tv_sec, time.tv_usec = nanoseconds // 10**9, nanoseconds % 10**9 // 1000
+        _write(_image(folder, number), entry, source)
+
+
+def _image(folder: Path, number: int) -> Path:
+    return folder / f"ghost-file-{number:x}.img"
+
+
+def _write(path: Path, entry: Any, content: BinaryIO) -> None:
+    first = entry.SerializeToString()
+    with path.open("xb") as image:
+        image.write(_MAGIC + _SIZE.pack(len(first)) + first)
+        shutil.copyfileobj(content, image)
+
+
+def head(folder: Path, number: int) -> Any:
+    """The entry that has a ghost's owner and mode."""
+    return images.head(_image(folder, number), "ghost_file", "ghost_file_entry")
+
+
+def replace_head(folder: Path, number: int, entry: Any) -> None:
+    """Change what :func:`head` returns."""
+    with (path := _image(folder, number)).open("rb") as old:
+        old.seek(len(_MAGIC))
+        old.seek(_SIZE.unpack(old.read(_SIZE.size))[0], os.SEEK_CUR)
+        path.unlink()
+        _write(path, entry, old)
+
+
+def numbers(folder: Path) -> dict[int, int]:
+    """The ghosts of the images in `folder`, by the ids of their files."""
+    path = folder / "remap-fpath.img"
+    remaps = images.load(path, "remap_file_path", "remap_file_path_entry") if path.exists() else []
+    return {e.orig_id: e.remap_id for e in remaps if e.remap_type == _GHOST}
+
+
+def names(folder: Path, root: Root = ROOT) -> list[Path]:
+    """The names that the ghosts of the images in `folder` have while criu restores them."""
+    if not (remaps := numbers(folder)):
+        return []
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    paths = (
+        Path(f"{absolute(e.reg.name)}.cr.{remaps[e.id]:x}.ghost")
+        for e in entries
+        if e.id in remaps and e.HasField("reg")
+    )
+    return [nearest_folder(path, root) / path.name for path in paths]
+
+
+def set_apart(folder: Path, tree: int) -> None:
+    """Give the deleted files of one tree names of their own. criu revives a ghost under its old name, so
+    trees that share a file system would collide there.
+
+    :param tree: its number in the job; the first keeps the names.
+    """
+    if not tree or not (deleted := images.remapped(folder)):
+        return
+    suffix, entries = f".tree{tree}", images.load(folder / "files.img", "fdinfo", "file_entry")
+    for reg in (e.reg for e in entries if e.id in deleted and stat.S_ISREG(e.reg.mode)):
+        # A name that is not UTF-8 comes as bytes, and can't be written back.
+        if isinstance(reg.name, str) and not absolute(reg.name).startswith(KERNEL_S_OWN):
+            reg.name = reg.name.removesuffix(suffix) + suffix
+    images.store(folder / "files.img", entries)
+
+
+def nearest_folder(path: Path, root: Root) -> Path:
+    """The last folder above `path` that exists."""
+    parent = path.parent
+    while not _is_folder(parent, root) and parent != parent.parent:
+        parent = parent.parent
+    return parent
+
+
+def _is_folder(path: Path, root: Root) -> bool:
+    try:
+        return stat.S_ISDIR(look(path, root).st_mode)
+    except OSError:
+        return False
+
+
+def remove(ghosts: Iterable[Path], root: Root = ROOT, who: Credentials | None = None) -> None:
+    """Remove the ghosts that a restore left behind. No restore of these images may be running."""
+
+    def each() -> None:
+        for ghost in ghosts:
+            with suppress(OSError), hold(ghost.parent, root) as folder:  # usually absent
+                os.unlink(ghost.name, dir_fd=folder.fd)
+
+    call_as(who, each)

@@ -1,0 +1,70 @@
+"""State of descriptors that criu leaves out of a snapshot without failing. The running job keeps it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+
+# Warnings of criu/fsnotify.c (with the file's id) and criu/sk-inet.c (with the socket's inode).
+_EVENTS = re.compile(r"The 0x([0-9a-f]+) inotify events will be dropped")
+_DATAGRAMS = re.compile(r"Read queue is dropped for socket ([0-9a-f]+)")
+_TERMINALS = re.compile(r"cw_cow: unread bytes stay in (.+)")
+"""criu_cow_c/dump_fixes/tty_queues.c."""
+_IN_ONESHOT = 0x80000000
+_AGAIN = "if the job depends on that, take it at a moment when it has read them"
+
+_LOSSES = {
+    "inotify-unread": ("unread inotify events are not in the snapshot: a restored job misses them", _AGAIN),
+    "udp-unread": ("unread UDP datagrams are not in the snapshot: a restored job misses them", _AGAIN),
+    "terminal-unread": ("unread terminal bytes are not in the snapshot: a restored job misses them", _AGAIN),
+    "inotify-oneshot": ("after a restore, a watch with IN_ONESHOT reports every event, not just one", ""),
+    "eventfd-count": ("a restore keeps only the low 32 bits of an eventfd's count", ""),
+}
+
+
+def findings(one: ProcessFacts) -> Iterator[Finding]:
+    """Before the take: report state that any take would lose. Linux shows EFD_SEMAPHORE since 6.5."""
+    for d in one.descriptors:
+        if d.target == "anon_inode:[eventfd]" and "semaphore: 1" in procfs.fdinfo(one.member.pid, d.fd):
+            yield Finding(
+                "eventfd-semaphore",
+                Severity.WARNING,
+                "criu restores an eventfd without EFD_SEMAPHORE: one read then takes its whole count",
+                f"{one.who} fd {d.fd}",
+                "if the count can exceed 1, use a pipe or a POSIX semaphore",
+            )
+
+
+def of_dump(folder: Path) -> list[Finding]:
+    """After the pause: report what was lost at the instant of the stop, from criu's images and log in
+    `folder`."""
+    log = (folder / "dump.log").read_text(errors="replace")
+    events, datagrams = ({int(n, 16) for n in line.findall(log)} for line in (_EVENTS, _DATAGRAMS))
+    files = images.load(folder / "files.img", "fdinfo", "file_entry")
+    lost = [(code, entry.id) for entry in files for code in _losses(entry, events, datagrams)]
+    holders = images.holders(folder) if lost else {}
+    found = [_warning(code, holders.get(file, "")) for code, file in lost]
+    return found + [_warning("terminal-unread", name) for name in sorted(set(_TERMINALS.findall(log)))]
+
+
+def _warning(code: str, evidence: str) -> Finding:
+    what, fix = _LOSSES[code]
+    return Finding(code, Severity.WARNING, what, evidence, fix)
+
+
+def _losses(entry: Any, events: set[int], datagrams: set[int]) -> Iterator[str]:
+    if entry.id in events:
+        yield "inotify-unread"
+    if entry.HasField("isk") and entry.isk.ino in datagrams:
+        yield "udp-unread"
+    if any(watch.mask & _IN_ONESHOT for watch in entry.ify.wd):  # criu/fsnotify.c, restore_one_inotify
+        yield "inotify-oneshot"
+    if entry.efd.counter >> 32:  # criu/eventfd.c, eventfd_open
+        yield "eventfd-count"

@@ -1,0 +1,110 @@
+"""Terminals of a job. criu restores a pseudo-terminal whose master is in the job: tmux, script, pexpect."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, hold
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+
+_MASTERS = ("/dev/ptmx", "/dev/pts/ptmx")
+_SLAVE_MAJOR = 136
+_REACH = 32
+"""criu gets a terminal's number by opening new ones until it comes up, and only if it is less than this far
+above the lowest free one (criu/tty.c, __pty_open_ptmx_index)."""
+
+
+def findings(facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
+    """Refusals about terminals that a restore could not recreate."""
+    own = {
+        f"/dev/pts/{number}"
+        for one in facts
+        for d in one.descriptors
+        if d.target in _MASTERS
+        for number in re.findall(r"tty-index:\s*(\d+)", procfs.fdinfo(one.member.pid, d.fd))
+    }
+    for one in facts:
+        used = {d.target for d in one.descriptors if d.target.startswith(("/dev/pts/", "/dev/tty"))}
+        if "/dev/tty" in used and _controlling(one.member.pid) in own:
+            used.remove("/dev/tty")
+            yield Finding(  # criu/tty.c, tty_verify_ctty
+                "terminal",
+                Severity.REFUSAL,
+                "criu can't dump /dev/tty when another process holds the terminal's master",
+                f"{one.who} -> /dev/tty",
+                "quit this program before the take (a pager or a password prompt, for example); as an "
+                "interactive shell use bash, not dash",
+            )
+        if outside := used - own - set(_MASTERS):
+            yield Finding(
+                "terminal",
+                Severity.REFUSAL,
+                "the job is attached to a terminal outside of it, which won't exist at restore",
+                f"{one.who} -> {min(outside)}",
+                "detach from the job's tmux or screen, or kill the process that holds this terminal"
+                if own
+                else "start it with `cw-snapshot run`, or with `setsid` and its output in files; start a "
+                "container without a terminal (-t, `tty: true`)",
+            )
+    if len(own) > _REACH:
+        yield Finding(
+            "too-many-terminals",
+            Severity.REFUSAL,
+            f"criu can restore {_REACH} pseudo-terminals",
+            f"{len(own)} in the tree of {facts[0].who}",
+            "close some before the take",
+        )
+
+
+def _controlling(pid: int) -> str:
+    with suppress(procfs.ProcessGoneError):
+        device = procfs.read_stat(pid).terminal
+        if os.major(device) == _SLAVE_MAJOR:
+            return f"/dev/pts/{os.minor(device)}"
+    return ""
+
+
+def new_numbers(own: Collection[int], taken: Collection[int]) -> dict[int, int]:
+    """Choose new numbers for the terminals in `own` that criu could not get while `taken` are in use."""
+    lowest = next(number for number in count() if number not in taken)
+    free = {number for number in range(lowest, lowest + _REACH) if number not in taken}
+    # Start at the top: a terminal opened meanwhile gets the lowest number.
+    return dict(zip(sorted(set(own) - free), sorted(free - set(own), reverse=True), strict=False))
+
+
+def renumber(folder: Path, root: Root = ROOT) -> list[str]:
+    """Before a restore: move the job's terminals to numbers that this machine can give them.
+
+    :returns: notes for the user.
+    """
+    path = folder / "tty-info.img"
+    if not path.exists():
+        return []
+    ends = images.load(path, "tty", "tty_info_entry")
+    ptys = [end for end in ends if end.HasField("pty")]
+    own = {end.pty.index for end in ptys if end.id & 1}  # masters (criu/tty.c, tty_gen_id)
+    taken: set[int] = set()
+    with suppress(OSError), hold("/dev/pts", root) as terminals:
+        taken = {int(name) for name in os.listdir(terminals.path) if name.isdecimal()}
+    moved = new_numbers(own, taken)
+    if not moved:
+        return []
+    for end in ptys:
+        end.pty.index = moved.get(end.pty.index, end.pty.index)
+    images.store(path, ends)
+    names = {f"/dev/pts/{old}": f"/dev/pts/{new}" for old, new in moved.items()}
+    files = images.load(folder / "files.img", "fdinfo", "file_entry")
+    for file in files:
+        if file.reg.name in names:
+            file.reg.name = names[file.reg.name]
+    images.store(folder / "files.img", files)
+    return [f"the job's terminal {old} is {new} now" for old, new in names.items()]

@@ -1,0 +1,239 @@
+"""inotify watches: finding their paths for criu, and restoring those whose file is gone.
+
+The kernel names a watched file by device, inode and file handle (proc_pid_fdinfo(5)). criu opens the handle
+to learn the path (criu/fsnotify.c, check_open_handle). Some file systems can't open handles, among them
+overlayfs, the root of most containers. There we search for the inode before the pause and leave its path
+in criu's cache of such paths (criu/irmap.c).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+import secrets
+import stat
+import struct
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files import contents as carried_files
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, as_its_user, of_process
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, hold, look
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel.procfs import PROC, Descriptor, ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import Member
+
+_LIBC = ctypes.CDLL(None)
+_WATCH = re.compile(
+    r"^inotify wd:\S+ ino:([0-9a-f]+) sdev:([0-9a-f]+) "
+    r"(?:.*fhandle-type:([0-9a-f]{1,8}) f_handle:((?:[0-9a-f]{2})+))?",
+    re.MULTILINE,
+)
+_MINOR_BITS = 20
+STAND_IN = "/dev/shm/.cw-watched-"
+_IRMAP_CACHE_MAGIC = 0x57004059
+"""criu/include/magic.h."""
+_SEARCHED = 100_000
+"""How many names the search checks below one folder before it stops."""
+
+
+@dataclass(frozen=True, slots=True)
+class Watch:
+    """A watched file."""
+
+    device: int
+    """In the kernel's own encoding (linux/kdev_t.h)."""
+    inode: int
+    handle: bytes
+    """A `struct file_handle`; empty where the kernel shows none."""
+
+    @property
+    def st_dev(self) -> int:
+        return os.makedev(*divmod(self.device, 1 << _MINOR_BITS))
+
+
+def parse(fdinfo: str) -> list[Watch]:
+    """The watches in the fdinfo of an inotify descriptor."""
+    return [
+        Watch(int(device, 16), int(inode, 16), _handle(int(kind, 16), bytes.fromhex(data)) if data else b"")
+        for inode, device, kind, data in _WATCH.findall(fdinfo)
+    ]
+
+
+def _handle(kind: int, data: bytes) -> bytes:
+    return struct.pack("=II", len(data), kind) + data
+
+
+def _watches(pid: int, descriptors: Sequence[Descriptor]) -> dict[Watch, int]:
+    fds = [d.fd for d in descriptors if d.target == "anon_inode:inotify"]
+    return {watch: fd for fd in fds for watch in parse(procfs.fdinfo(pid, fd))}
+
+
+class _View:
+    """The file systems as one process sees them."""
+
+    def __init__(self, pid: int) -> None:
+        self._proc = PROC / str(pid)
+        self._root = of_process(pid)
+        self._mounts = procfs.mount_points(pid)
+
+    def mounts_of(self, watch: Watch) -> list[str]:
+        return self._mounts.get(watch.st_dev, [])
+
+    def path_by_handle(self, watch: Watch) -> str:
+        """The path that criu will find by itself; empty if the handle can't be opened."""
+        for point in self.mounts_of(watch) if watch.handle else ():
+            with suppress(OSError), hold(point, self._root) as top:
+                mount = os.open(top.path, os.O_RDONLY | os.O_DIRECTORY)
+                fd = _LIBC.open_by_handle_at(mount, watch.handle, os.O_PATH | os.O_CLOEXEC)
+                os.close(mount)
+                if fd >= 0:
+                    try:
+                        return os.readlink(f"/proc/self/fd/{fd}")
+                    finally:
+                        os.close(fd)
+        return ""
+
+    def search(self, watches: Iterable[Watch]) -> dict[Watch, str]:
+        """Paths of watched files, as far as a bounded search finds them. It starts where the job works."""
+        wanted = {(w.st_dev, w.inode): w for w in watches if w.handle}
+        found: dict[Watch, str] = {}
+        if not wanted:
+            return found
+        devices = {device for device, _ in wanted}
+        points = [point for device in devices for point in self._mounts.get(device, [])]
+        for top in dict.fromkeys([os.readlink(self._proc / "cwd"), *points]):
+            for path, seen in islice(self._walk(top, devices), _SEARCHED):
+                if watch := wanted.pop((seen.st_dev, seen.st_ino), None):
+                    found[watch] = path
+                if not wanted:
+                    return found
+        return found
+
+    def _walk(self, top: str, devices: set[int]) -> Iterator[tuple[str, os.stat_result]]:
+        """Breadth first. Other file systems are not touched: one of them may hang."""
+        ours = {point for device in devices for point in self._mounts.get(device, [])}
+        foreign = {point for points in self._mounts.values() for point in points} - ours
+        queue = deque([(str(Path(top).parent), [Path(top).name])])
+        while queue:
+            parent, names = queue.popleft()
+            with suppress(OSError), hold(parent, self._root) as folder:
+                for name in names or os.listdir(folder.path):
+                    path = f"{parent.rstrip('/')}/{name}"
+                    if path in foreign or not path.isprintable():  # criu's images hold UTF-8 only
+                        continue
+                    with suppress(OSError):
+                        seen = os.lstat(name or ".", dir_fd=folder.fd)
+                        yield path, seen
+                        if stat.S_ISDIR(seen.st_mode) and seen.st_dev in devices:
+                            queue.append((path, []))
+
+
+def findings(one: ProcessFacts) -> Iterator[Finding]:
+    """Refusals about the watches of a process for which criu would find no path."""
+    pid = one.member.pid
+    if not (watches := _watches(pid, one.descriptors)):
+        return
+    try:
+        view, in_memory = _View(pid), carried_files.tmpfs_devices(pid)
+        paths = {watch: view.path_by_handle(watch) for watch in watches}
+        paths |= view.search(watch for watch, path in paths.items() if not path)
+    except (ProcessGoneError, OSError):
+        return
+    # Read again: a watch ends with its file, which may have been deleted while we looked.
+    for watch, fd in _watches(pid, one.descriptors).items():
+        if paths.get(watch) == "":
+            point = next(iter(view.mounts_of(watch)), "/")
+            yield Finding(
+                "inotify-watch",
+                Severity.REFUSAL,
+                "criu can't locate a watched file, because its file system (overlayfs, for one) does not "
+                "open file handles",
+                f"{one.who} fd {fd} watches inode {watch.inode} below {point}",
+                "keep the watched files on a volume or a tmpfs, or turn the program's file watching off "
+                "(auto-reload, for example)",
+            )
+        elif paths.get(watch, "").endswith(" (deleted)") and watch.st_dev in in_memory:
+            yield Finding(
+                "inotify-watch",
+                Severity.REFUSAL,
+                "criu can't dump a watch on a deleted file of a tmpfs",
+                f"{one.who} fd {fd} watches {paths[watch]}",
+                "close the deleted file before the take",
+            )
+
+
+def prepare(folder: Path, members: Iterable[Member]) -> None:
+    """Before the pause: leave in criu's image folder the paths that it can't find. It checks them itself."""
+    found: dict[Watch, str] = {}
+    for member in members:
+        with suppress(ProcessGoneError, OSError):
+            if watches := _watches(member.pid, procfs.descriptors(member.pid)).keys() - found.keys():
+                view = _View(member.pid)
+                found |= view.search(watch for watch in watches if not view.path_by_handle(watch))
+    if found:
+        entry = images.message("fh", "irmap_cache_entry")
+        entries = [entry(dev=watch.device, inode=watch.inode, path=path) for watch, path in found.items()]
+        images.create_service(folder / "irmap-cache", _IRMAP_CACHE_MAGIC, entries)
+
+
+def replace_gone(folder: Path, root: Root = ROOT) -> list[str]:
+    """Before a restore: point each watch whose file is gone at a stand-in, or criu would fail.
+
+    The stand-ins are deleted with `folder` when the job runs. So the kernel sends the job the events it would
+    have sent for the real file: IN_DELETE_SELF and IN_IGNORED.
+
+    :returns: notes for the user.
+    """
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    gone = [watch for entry in entries for watch in entry.ify.wd if not _exists(watch, root)]
+    # One without a path had been deleted before the take. If the job holds it open, criu prefers its copy.
+    paths = sorted({os.fsdecode(watch.f_handle.path) for watch in gone} - {""})
+    for number, watch in enumerate(gone):
+        if isinstance(root, ContainerRoot):  # criu does not see `folder` there
+            stand_in = Path(STAND_IN + secrets.token_hex(8))
+            with hold(stand_in.parent, root) as parent:
+                as_its_user(root, partial(os.mknod, stand_in.name, dir_fd=parent.fd))
+        else:
+            stand_in = folder / f"watched-{number}"
+            stand_in.touch(0o600)
+        watch.f_handle.path = str(stand_in)
+    if gone:
+        images.store(folder / "files.img", entries)
+    if not paths:
+        return []
+    more = f" and {len(paths) - 1} more" if paths[1:] else ""
+    return [f"the job watched {paths[0]}{more}, now gone: inotify reports that to it as a deletion"]
+
+
+def stand_ins(folder: Path, root: Root) -> list[Path]:
+    """The stand-ins that :func:`replace_gone` made in a container. Delete them when the job runs."""
+    if not isinstance(root, ContainerRoot):
+        return []
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    paths = (os.fsdecode(watch.f_handle.path) for entry in entries for watch in entry.ify.wd)
+    return [Path(path) for path in paths if path.startswith(STAND_IN)]
+
+
+def _exists(entry: Any, root: Root) -> bool:
+    handle = entry.f_handle
+    if isinstance(root, ContainerRoot):  # a bare handle can name a file outside of it
+        with suppress(OSError):
+            return bool(handle.path and look(os.fsdecode(handle.path), root))
+        return False
+    if handle.path:
+        return os.access(handle.path, os.F_OK)
+    data = struct.pack(f"={len(handle.handle)}Q", *handle.handle)[: handle.bytes]
+    return bool(
+        _View(os.getpid()).path_by_handle(Watch(entry.s_dev, entry.i_ino, _handle(handle.type, data)))
+    )

@@ -1,0 +1,103 @@
+"""Preparing, while the job runs, for the large files that it writes.
+
+Those that fit the setting `carry_size` are read once ahead. That copy is not used, since nothing proves it: a
+write that began earlier may still be under way. But it brings the file into the page cache and gives our
+buffer its pages, which is two thirds of the cost of the copy in the pause.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import stat
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from cw_snapshot.snapshot.files.contents import CarriedBytes, devices_below, tmpfs_below
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, with_facts
+from cw_snapshot.snapshot.files.take import copy_selection, mtimes
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+
+_MEMORY_PARTS = 4
+"""The copies may use our available memory divided by this."""
+
+
+def budget(carry_size: int) -> int:
+    """The setting, within what our memory allows."""
+    room = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
+    return min(carry_size, room // _MEMORY_PARTS)
+
+
+class LargeFiles:
+    """Call the methods in the order they are defined. The files may change until the stop: what was seen
+    ahead only saves time.
+
+    :param carry_size: bytes to copy at most.
+    """
+
+    def __init__(self, root: Root, carry_size: int = 0) -> None:
+        self._root = root
+        self._budget = carry_size and budget(carry_size)
+        self._expected: list[FileRecord] = []
+        self._buffers: dict[str, memoryview] = {}
+        self.outputs: Collection[str] = ()
+        """Where the root's stdout and stderr go."""
+        self.protected: set[mtimes.Version] = set()
+        """See :func:`.times.protect`."""
+
+    def foresee(self, processes: Sequence[ProcessFacts], outputs: Collection[str]) -> int:
+        """Returns the bytes that the pause will probably copy."""
+        self.outputs = outputs
+        found = [record for one in processes for record in _written(one)] if self._budget else []
+        self._expected = self.choose(found, tmpfs_below(self._root))
+        return sum(record.size for record in self._expected)
+
+    def read_ahead(self) -> None:
+        for record in self._expected:
+            with suppress(OSError), hold(record.path, self._root) as file:
+                if record.size and record.is_file(file.stat):
+                    buffer = memoryview(mmap.mmap(-1, record.size, mmap.MAP_PRIVATE))
+                    CarriedBytes.read(file.path, record.size, buffer=buffer)
+                    self._buffers[record.path] = buffer
+
+    def protect(self, mapped: Collection[str]) -> None:
+        """For a job that goes on: make the times of mapped files tell, where they get no copy."""
+        if left := set(mapped) - set(self._buffers):
+            self.protected = mtimes.protect(left, self._root, devices_below(self._root, mtimes.PROTECTING))
+
+    def choose(self, records: Sequence[FileRecord], in_memory: Collection[int]) -> list[FileRecord]:
+        """See :func:`.choice.large`."""
+        return copy_selection.large(records, in_memory, self.outputs, self._budget) if self._budget else []
+
+    def buffer_for(self, path: str) -> memoryview | None:
+        """Memory for the copy of a file, once."""
+        return self._buffers.pop(path, None)
+
+
+def _written(one: ProcessFacts) -> Iterator[FileRecord]:
+    """The files that a running process has open or mapped for writing."""
+    base = procfs.PROC / str(one.member.pid)
+
+    def look(name: str, link: Path) -> Iterator[FileRecord]:
+        # The link's own permissions show how the file is open (fs/proc/fd.c, tid_fd_update_inode).
+        named = name.startswith("/") and not name.startswith(KERNEL_S_OWN)
+        writable = named and link.lstat().st_mode & stat.S_IWUSR
+        if writable and stat.S_ISREG((seen := link.stat()).st_mode) and seen.st_nlink:
+            yield with_facts(FileRecord(0, name, os.O_RDONLY, 0, 0, 0), seen)
+
+    for d in one.descriptors:
+        with suppress(OSError, ValueError):  # closed meanwhile
+            for found in look(d.target, base / "fd" / str(d.fd)):
+                # After the size, so that a writer is still at the end. "pos: N flags: N" (proc_pid_fdinfo(5))
+                _, pos, _, flags, *_ = (base / "fdinfo" / str(d.fd)).read_bytes().split()
+                yield replace(found, flags=int(flags, 8), pos=int(pos))
+    for m in one.mappings:
+        if not m.private:
+            with suppress(OSError):
+                link = base / "map_files" / f"{m.start:x}-{m.end:x}"
+                yield from (replace(found, mapped=True) for found in look(m.name, link))

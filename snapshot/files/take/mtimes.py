@@ -1,0 +1,57 @@
+"""When an unchanged modification time proves that a file is unchanged.
+
+A write sets the time before it changes a byte, but to a clock that advances in steps: a second write within
+the step leaves no trace. A store through a mapping sets it only if the page was write-protected, which it is
+until the first store and again after each writeback (mm/filemap.c, filemap_page_mkwrite).
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+
+SECOND, _TICK = 10**9, 20 * 10**6
+"""Nanoseconds. File times lag the clock by up to a tick (time(7)); some file systems keep only seconds."""
+PROTECTING = ("ext2", "ext3", "ext4", "xfs", "btrfs", "nfs", "nfs4")
+"""File systems on which fdatasync is known to write-protect mapped pages."""
+_WRITTEN_BACK = 60 * SECOND
+"""Twice the default of vm.dirty_expire_centisecs: after it, fdatasync finds nothing to do."""
+_FLUSHED_BYTES = 256 << 20
+"""Of files that may still be dirty. Bounds the wait before the pause."""
+
+Version = tuple[int, int, int]
+"""Device, inode and modification time."""
+
+
+def is_past(file_time_ns: int, now_ns: int) -> bool:
+    """Whether a change from `now_ns` on gives a file another time."""
+    return file_time_ns + (_TICK if file_time_ns % SECOND else _TICK + SECOND) < now_ns
+
+
+def protect(mapped: Iterable[str], root: Root, devices: Collection[int]) -> set[Version]:
+    """Write mapped files back, so that the next store to any page sets their time. A file that still has one
+    of the returned versions at the stop can't change unnoticed afterwards.
+
+    :param devices: device numbers of the file systems in :data:`PROTECTING`.
+    """
+    protected, budget = set(), _FLUSHED_BYTES
+    for path in sorted(mapped):
+        with suppress(OSError), hold(path, root) as file:
+            seen, now = file.stat, time.time_ns()
+            dirty = seen.st_size if now - seen.st_mtime_ns < _WRITTEN_BACK else 0
+            known = seen.st_dev in devices and stat.S_ISREG(seen.st_mode)
+            if known and dirty <= budget and is_past(seen.st_mtime_ns, now):
+                budget -= dirty
+                fd = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+                try:
+                    os.fdatasync(fd)
+                finally:
+                    os.close(fd)
+                protected.add((seen.st_dev, seen.st_ino, seen.st_mtime_ns))
+    return protected

@@ -1,0 +1,211 @@
+"""Places in the file system that criu needs besides regular files, and what a take records about them.
+
+criu binds a unix socket where its path says, and opens a FIFO and the folders that the job works in or has
+open, but it makes none of these places. If a job keeps them in /tmp, /run or /dev/shm, as Python's
+multiprocessing does, the job itself removes them when it exits. They are also missing after a reboot or on
+another machine.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import math
+import os
+import re
+import stat
+import struct
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from enum import StrEnum
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolute, is_volatile
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, Held, hold, resolve
+
+_ESTABLISHED = 1
+"""include/net/tcp_states.h; such a socket has the name of the one that it was accepted from."""
+_SOCK_DGRAM = 2
+_EXTERNAL = 1
+"""USK_EXTERN (criu/sk-unix.c): belongs to a process outside the job."""
+
+_PRIVATE = 0o700
+_OWN_LOG = re.compile(r"/jobs/[^/]+/\d+/output\.log$")
+"""In the state directory. The job needs nothing else of the folders above it."""
+_COUNTED = 1000
+"""Stop counting a folder's entries at this number."""
+
+
+class Need(StrEnum):
+    """Why criu needs a place."""
+
+    FOLDER = "folder"
+    """The job works in it or has it open."""
+    FIFO = "fifo"
+    SOCKET = "socket"
+    """A unix socket is bound there. criu makes it, and removes an old one (criu/sk-unix.c, unlink_sk)."""
+    ABOVE = "above"
+    """A folder that contains one of the others, or a temporary one that the job may only remember."""
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """One place that must exist before criu restores."""
+
+    path: str
+    """Absolute, in the job's mount namespace."""
+    need: Need
+    mode: int = 0
+    """Permissions; 0: not known."""
+    uid: int = 0
+    gid: int = 0
+    made: bool = False
+    """The job created it, or losing its contents is harmless."""
+    entries: int = 0
+    """The number of a folder's entries that the snapshot lacks, counted up to a limit."""
+    guessed: bool = False
+    """It may belong to another job, so nobody is warned about it. Not stored."""
+
+    @property
+    def volatile(self) -> bool:
+        return is_volatile(self.path)
+
+    def to_json(self) -> dict[str, Any]:
+        return {name: value for name, value in asdict(self).items() if name != "guessed"}
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any]) -> Place:
+        return cls(**{**data, "need": Need(data["need"])})
+
+
+def imaged(folder: Path, root: Root = ROOT) -> list[Place]:
+    """The places that criu's images in `folder` need. Deleted ones are omitted: criu creates them
+    temporarily."""
+    deleted = images.remapped(folder)
+    found: dict[str, Place] = {}
+    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
+        if entry.HasField("reg") and entry.id not in deleted and not entry.reg.ext:
+            reg = entry.reg
+            path = absolute(reg.name)
+            need = {stat.S_IFDIR: Need.FOLDER, stat.S_IFIFO: Need.FIFO}.get(stat.S_IFMT(reg.mode))
+            if need and not path.startswith(KERNEL_S_OWN):
+                found[path] = Place(path, need, stat.S_IMODE(reg.mode))
+        elif entry.HasField("usk") and (path := _bound(entry.usk, root)):
+            perms = entry.usk.file_perms
+            found[path] = Place(path, Need.SOCKET, stat.S_IMODE(perms.mode), perms.uid, perms.gid)
+    return list(found.values())
+
+
+def _bound(usk: Any, root: Root) -> str:
+    """Where criu will bind a socket in the file system; empty: nowhere (criu/sk-unix.c, bind_unix_sk)."""
+    name = os.fsdecode(bytes(usk.name).rstrip(b"\0"))
+    accepted = usk.type != _SOCK_DGRAM and usk.state == _ESTABLISHED
+    if not name or usk.name[:1] == b"\0" or usk.deleted or accepted or usk.uflags & _EXTERNAL:
+        return ""
+    return _resolved(os.path.normpath(PurePosixPath("/", usk.name_dir, name)), usk.file_perms.uid, root)
+
+
+def _resolved(socket: str, uid: int, root: Root = ROOT) -> str:
+    """A socket's name is what the job passed to bind(2), links included. A user's socket may follow any link
+    into a folder of that user's; other links stay in the path, to be checked like all. In a container it may
+    follow those that stay inside, such as /var/run."""
+    path = Path(socket)
+    with suppress(OSError, RuntimeError):  # gone, or a loop
+        if isinstance(root, ContainerRoot):
+            return str(Path(resolve(path.parent, root), path.name))
+        if uid and path.parent.stat().st_uid == uid:
+            return str(path.parent.resolve() / path.name)
+    return socket
+
+
+def read(places: Iterable[Place], root: Root, began: float, files: Sequence[FileRecord]) -> list[Place]:
+    """Add file system facts to the places, and add the folders that contain them and the job's files.
+
+    :param root: our path to the job's file system root.
+    :param began: when the job started, in seconds since 1970.
+    :param files: the job's files; some are carried in the snapshot.
+    """
+    kept = {record.path for record in files if record.carried}
+    found = {place.path: place for place in places}
+    below: list[Place | FileRecord] = [*found.values(), *(r for r in files if r.carried or r.writable)]
+    for one in below:
+        needs_parent = isinstance(one, Place) and one.need is not Need.FOLDER
+        guessed = isinstance(one, Place) and one.guessed
+        for number, parent in enumerate(map(str, PurePosixPath(one.path).parents)):
+            needed = is_volatile(parent) or (number == 0 and needs_parent)
+            if needed and (parent not in found or (found[parent].guessed and not guessed)):
+                found[parent] = Place(parent, Need.ABOVE, _PRIVATE, one.uid, one.gid, True, guessed=guessed)
+    kept.update(found)
+    ours = {
+        str(p) for r in files if r.append and _OWN_LOG.search(r.path) for p in PurePosixPath(r.path).parents
+    }
+    known = (_seen(p, root, math.inf if p.path in ours else began, kept) for p in found.values())
+    # A folder that the job is filling may be a checkpoint: half of it must not replace a whole one.
+    filled = {str(PurePosixPath(r.path).parent) for r in files if r.sequential and not r.append}
+    known = (replace(p, made=False) if p.entries and p.path in filled else p for p in known)
+    return sorted(known, key=lambda place: place.path)
+
+
+def _seen(place: Place, root: Root, began: float, kept: Collection[str]) -> Place:
+    try:
+        with hold(place.path, root) as held:
+            return _with_facts(place, held, began, kept)
+    except OSError:  # the running job may have just removed it
+        return place
+
+
+def _with_facts(place: Place, held: Held, began: float, kept: Collection[str]) -> Place:
+    now = held.stat
+    place = replace(place, mode=stat.S_IMODE(now.st_mode), uid=now.st_uid, gid=now.st_gid)
+    if not place.volatile or place.need in (Need.FIFO, Need.SOCKET):
+        return replace(place, made=place.need is not Need.FOLDER)
+    own = (born(held) or 0) >= began
+    if place.need is Need.ABOVE and not own:
+        return place  # the rest of it is not the job's
+    entries = sum(1 for _ in _content(held.path, place.path, kept))
+    return replace(place, made=own or not entries, entries=entries)
+
+
+def _content(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
+    """The entries of a folder that no restore would recreate: all but sockets, FIFOs and `kept`."""
+    count = 0
+    with suppress(OSError), os.scandir(path) as entries:
+        for entry in entries:
+            mode = entry.stat(follow_symlinks=False).st_mode
+            if not (stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode) or f"{name}/{entry.name}" in kept):
+                yield entry.name
+            if (count := count + 1) == _COUNTED:
+                return
+
+
+_AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _AT_EMPTY_PATH, _STATX_BTIME = -100, 0x100, 0x1000, 0x800
+_BIRTH = struct.Struct("=I76xqI")
+"""struct statx (linux/stat.h): what is known, and stx_btime."""
+
+
+def born(file: Path | Held) -> float | None:
+    """A file's creation time in seconds since 1970; None if the file system does not report it."""
+    buffer = ctypes.create_string_buffer(256)
+    at, name = (file.fd, b"") if isinstance(file, Held) else (_AT_FDCWD, os.fsencode(file))
+    if ctypes.CDLL(None).statx(at, name, _AT_SYMLINK_NOFOLLOW | _AT_EMPTY_PATH, _STATX_BTIME, buffer):
+        return None
+    known, seconds, nanoseconds = _BIRTH.unpack_from(buffer)
+    return seconds + nanoseconds / 1e9 if known & _STATX_BTIME else None
+
+
+def of_metadata(metadata: Mapping[str, Any]) -> list[Place]:
+    """The places of a snapshot. Older ones name folders only, and sockets."""
+    if "places" in metadata:
+        return [Place.from_json(place) for place in metadata["places"]]
+    found = {path: Place(path, Need.FOLDER) for path in metadata["directories"]}
+    uid = metadata["processes"][0].get("uid", 0)
+    for socket in metadata["sockets"]:
+        above = str(
+            PurePosixPath(_resolved(socket["local"], uid) if socket["local"][:1] == "/" else "").parent
+        )
+        if socket["kind"] == "unix" and is_volatile(above):  # whether criu needs it is not known
+            found.setdefault(above, Place(above, Need.ABOVE, uid=uid, made=True))
+    return list(found.values())

@@ -1,0 +1,92 @@
+"""Temporary folders in which a job may hold nothing open, and on which it still counts, as wandb does.
+
+mkdtemp and `mktemp -d` make a folder with mode 0700 and a random name, whatever its prefix. One that the
+job's user has made since the job began is the job's if the job has that name in memory. Where that stays
+unknown, it is a guess: recreating somebody else's as an empty folder does no harm.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from posixpath import basename, dirname
+
+from cw_snapshot.snapshot.files.records import is_volatile
+from cw_snapshot.snapshot.files.take import memory_search
+from cw_snapshot.snapshot.files.take.required_paths import Need, Place, born
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+
+_PRIVATE = 0o700
+MOST_NAMES = 100_000
+"""Looked at in TMPDIR, which others fill too, and as many inside the job's folders."""
+_FOLDER_COST = 10
+"""A folder counts as this many names, because it is also inspected."""
+_MOST_GUESSES = 64
+_MOST_INNER = 256
+
+
+class TemporaryFolders:
+    """The search in one take.
+
+    :param root: our path to the job's file system root.
+    :param began: when the job started, in seconds since 1970.
+    :param is_own: for each folder of which that is known, whether it is the job's. The search adds to it.
+    """
+
+    def __init__(self, tmpdir: str, root: Root, began: float, uid: int, is_own: dict[str, bool]) -> None:
+        self._top = os.path.normpath(tmpdir)
+        self._root = root
+        self._began = began
+        self._uid = uid
+        self._is_own = is_own
+        self._names_left = 0
+        self.findings: list[Finding] = []
+
+    def find(self, held: Iterable[str], pids: Collection[int]) -> list[Place]:
+        """The folders, and those inside them.
+
+        :param held: paths of the job's files. A folder of TMPDIR that has one is searched like TMPDIR: Dask
+            keeps a lock file beside each worker's folder.
+        :param pids: the job's processes; none if there is no time to search their memory.
+        """
+        if not is_volatile(f"{self._top}/"):
+            return []
+        self._names_left = MOST_NAMES
+        tops = sorted({folder for folder in map(dirname, held) if dirname(folder) == self._top})
+        new = sorted(one for top in (*tops, self._top) for one in self._new_folders(top))
+        private = [path for _, path, mode in new if mode == _PRIVATE]
+        if self._names_left < 0:
+            what = "TMPDIR is too full to search: a restore may lack temporary folders of the job"
+            fix = "give the job a TMPDIR of its own"
+            self.findings = [Finding("volatile-files", Severity.WARNING, what, self._top, fix)]
+        known, complete = memory_search.search(pids, set(map(basename, private)))
+        self._is_own |= {p: basename(p) in known for p in private if complete or basename(p) in known}
+        own = [path for path in private if self._is_own.get(path)]
+        guesses = [path for path in private if path not in self._is_own][:_MOST_GUESSES]
+        return self._with_inner(own, guessed=False) + self._with_inner(guesses, guessed=True)
+
+    def _with_inner(self, outer: list[str], *, guessed: bool) -> list[Place]:
+        self._names_left = MOST_NAMES
+        found = list(outer)
+        for folder in found:  # breadth first. A folder that is left out counts as a lost entry of its parent
+            if (room := len(outer) + _MOST_INNER - len(found)) > 0:
+                found += [path for _, path, _ in sorted(self._new_folders(folder))[:room]]
+        return [Place(path, Need.ABOVE, _PRIVATE, self._uid, made=True, guessed=guessed) for path in found]
+
+    def _new_folders(self, parent: str) -> Iterator[tuple[float, str, int]]:
+        """Time, path and permissions of the folders that the user has made there since the job began."""
+        with suppress(OSError), hold(parent, self._root) as folder, os.scandir(folder.path) as entries:
+            for entry in entries:
+                is_folder = entry.is_dir(follow_symlinks=False)
+                self._names_left -= _FOLDER_COST if is_folder else 1
+                if self._names_left < 0:
+                    return
+                with suppress(OSError):  # removed meanwhile
+                    if is_folder and (made := born(folder.path / entry.name) or 0) >= self._began:
+                        seen = entry.stat(follow_symlinks=False)
+                        if seen.st_uid == self._uid and stat.S_ISDIR(seen.st_mode):
+                            yield made, f"{parent}/{entry.name}", stat.S_IMODE(seen.st_mode)

@@ -1,0 +1,163 @@
+"""The caches of SSSD and nscd, which every process that looks up a user or a host maps read-only.
+
+Their content belongs to one node and one instant, and nscd's are often deleted, or on a mount that the job
+can't see. So criu is told to leave them out, and the images get a memfd of the same size instead. It reads as
+a stale cache: the client library drops it, and asks the daemon of the node where it runs by then.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import stat
+import struct
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.roots import of_process
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.memory import family_images
+
+_OF_SSSD = tuple(f"/var/lib/sss/mc/{name}" for name in ("passwd", "group", "initgroups", "sid"))
+_OF_NSCD = re.compile(
+    r"(/var/(cache|db|lib)|(/var)?/run)/nscd/(passwd|group|hosts|services|netgroup|db\w{6})"
+)
+_STALE_NSCD = struct.pack("=8xi28xi", 0x7FFFFFFF, 1)
+"""glibc's database_pers_head (nscd/nscd-client.h). No running daemon and a timestamp of 0 make the next
+look-up ask for a new mapping (nscd/nscd_helper.c, __nscd_get_map_ref). One that is under way starts over,
+since gc_cycle has changed, and divides by `module` until then. For SSSD zeros are enough: they are no valid
+header or record (src/sss_client/nss_mc_common.c)."""
+
+_NOTES = "daemon-caches"
+_MEMFD = 18
+"""criu/images/fdinfo.proto, fd_types."""
+_MEMFD_MAGIC, _PAGEMAP_MAGIC = 0x48453499, 0x56084025
+_SEAL_SEAL = 1
+
+
+def is_cache(path: str) -> bool:
+    """:param path: as /proc shows it."""
+    path = path.removesuffix(" (deleted)")
+    return path in _OF_SSSD or _OF_NSCD.fullmatch(path) is not None
+
+
+def prepare(folder: Path, members: Sequence[Member]) -> None:
+    """Before the pause: find the caches that a tree only reads.
+
+    :param folder: where criu's images will be.
+    """
+    found: dict[str, tuple[str, int]] = {}
+    written = set()
+
+    def add(path: str, link: Path) -> None:
+        key, seen = _identify(link)
+        if stat.S_ISREG(seen.st_mode):
+            found[key] = path, seen.st_size
+
+    for member in members:
+        with suppress(procfs.ProcessGoneError):
+            for path, link in _links(member.pid):
+                with suppress(OSError):  # dropped meanwhile
+                    add(path, link)
+                    if link.lstat().st_mode & stat.S_IWUSR:  # the daemon itself is part of the job
+                        written.add(path)
+    for path in _OF_SSSD:  # a process may map one until the stop
+        with suppress(OSError, procfs.ProcessGoneError), hold(path, of_process(members[0].pid)) as file:
+            add(path, file.path)
+    found = {key: one for key, one in found.items() if one[0] not in written}
+    if found:
+        (folder / _NOTES).write_text(json.dumps(found))
+
+
+def _noted(folder: Path) -> dict[str, Any]:
+    return dict(json.loads((folder / _NOTES).read_text())) if (folder / _NOTES).exists() else {}
+
+
+def external(folder: Path) -> list[str]:
+    """What :func:`prepare` has found, for criu's option of this name."""
+    return list(_noted(folder))
+
+
+def _links(pid: int) -> Iterator[tuple[str, Path]]:
+    """SSSD's clients open and map through one mount, so the mappings are enough to find their descriptors."""
+    for m in procfs.mappings(pid):
+        if not m.private and is_cache(m.name):
+            yield m.name, procfs.PROC / str(pid) / "map_files" / f"{m.start:x}-{m.end:x}"
+
+
+def _identify(link: Path) -> tuple[str, os.stat_result]:
+    """criu's name for an external file (criu/files-reg.c, dump_one_reg_file)."""
+    fd = os.open(link, os.O_PATH | os.O_CLOEXEC)
+    try:
+        seen = os.fstat(fd)
+        return f"file[{procfs.mount_id(fd):x}:{seen.st_ino:x}]", seen
+    finally:
+        os.close(fd)
+
+
+def mend(folder: Path) -> None:
+    """After the dump: put stale caches in the place of those that :func:`prepare` found."""
+    if not (caches := _noted(folder)):
+        return
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    inodes: dict[str, int] = {}
+    replaced = set()
+    for entry in entries:
+        if (reg := entry.reg).ext and reg.name in caches:
+            path, size = caches[reg.name]
+            if reg.name not in inodes:
+                inodes[reg.name] = _add_memfd(folder, path, max(size, reg.size))
+            memfd = entry.memfd
+            memfd.id, memfd.flags, memfd.pos = entry.id, reg.flags & ~os.O_NOFOLLOW, reg.pos
+            memfd.inode_id = inodes[reg.name]
+            memfd.fown.CopyFrom(reg.fown)
+            entry.type = _MEMFD
+            entry.ClearField("reg")
+            replaced.add(entry.id)
+    if not replaced:
+        return
+    images.store(folder / "files.img", entries)
+    for table in folder.glob("fdinfo-*.img"):
+        descriptors = images.load(table, "fdinfo", "fdinfo_entry")
+        for descriptor in (d for d in descriptors if d.id in replaced):
+            descriptor.type = _MEMFD
+        images.store(table, descriptors)
+    for pid, mm in images.memory_maps(folder).items():
+        of_files = images.VMA_FILE_SHARED | images.VMA_FILE_PRIVATE
+        if mapped := [vma for vma in mm.vmas if vma.shmid in replaced and vma.status & of_files]:
+            for vma in mapped:
+                vma.status |= images.VMA_MEMFD
+                vma.fdflags &= ~os.O_NOFOLLOW
+            images.store(folder / f"mm-{pid}.img", [mm])
+
+
+def _add_memfd(folder: Path, path: str, size: int) -> int:
+    """Write the images of a stale cache (criu/memfd.c, dump_memfd_inode). Returns the id of its inode."""
+    table = folder / "memfd.img"
+    inodes: list[Any] = images.load(table, "memfd", "memfd_inode_entry") if table.exists() else []
+    number = 1 + max((inode.inode_id for inode in inodes), default=0)
+    content = next(n for n in range(1, 1 << 32) if not (folder / f"pagemap-shmem-{n}.img").exists())
+    pages = next(n for n in range(1 << 30, 1 << 32) if not (folder / f"pages-{n}.img").exists())
+    inode = images.message("memfd", "memfd_inode_entry")(
+        name=f"stale {path.removesuffix(' (deleted)')}",
+        uid=0,
+        gid=0,
+        mode=stat.S_IFREG | 0o444,
+        size=size,
+        shmid=content,
+        seals=_SEAL_SEAL,
+        inode_id=number,
+    )
+    images.create(table, _MEMFD_MAGIC, [*inodes, inode])
+    head = images.message("pagemap", "pagemap_head")(pages_id=pages)
+    first_page = family_images.pagemap_entry(0, procfs.PAGE_SIZE, family_images.PE_PRESENT)
+    images.create(folder / f"pagemap-shmem-{content}.img", _PAGEMAP_MAGIC, [head, first_page])
+    header = _STALE_NSCD if "/nscd/" in path else b""
+    (folder / f"pages-{pages}.img").write_bytes(header.ljust(procfs.PAGE_SIZE, b"\0"))
+    return number

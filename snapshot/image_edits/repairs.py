@@ -1,0 +1,70 @@
+"""When we repair criu images that are wrong or that no restore could use.
+
+Each kind of fault has a module of its own; this one says when they act.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu import orphans
+from cw_snapshot.snapshot.descriptors import posix_locks
+from cw_snapshot.snapshot.files.special import deleted_links as linked_files
+from cw_snapshot.snapshot.files.special import lost_state, terminals, watches
+from cw_snapshot.snapshot.files.special import timers as timer_images
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.image_edits import daemon_caches
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.unix import peer_images as unix_images
+
+_AT_LEISURE: tuple[Callable[[Path], list[Finding]], ...] = (
+    timer_images.mend,
+    lost_state.of_dump,
+    unix_images.mend,
+)
+_OF_OLDER_SNAPSHOTS: tuple[Callable[[Path], object], ...] = (timer_images.mend,)
+
+
+def prepare(folder: Path, members: Sequence[Member]) -> None:
+    """Before the pause: look up what criu or a repair will need during it."""
+    linked_files.prepare(folder, members)
+    watches.prepare(folder, members)
+    unix_images.prepare(folder)
+    daemon_caches.prepare(folder, members)
+
+
+def while_stopped(folder: Path, root: Root, members: Sequence[Member]) -> list[Finding]:
+    """Within the pause: only what can't be known any more once the job runs.
+
+    :param folder: criu's images.
+    :param root: our path to the job's file system root.
+    :returns: what the user should know about.
+    """
+    posix_locks.add_inherited(folder, members)
+    return linked_files.mend(folder, root, members)
+
+
+def at_leisure(folder: Path) -> list[Finding]:
+    """When the job runs again, before the images are stored."""
+    daemon_caches.mend(folder)
+    return [finding for mend in _AT_LEISURE for finding in mend(folder)]
+
+
+def before_restore(folder: Path, root: Root = ROOT) -> list[str]:
+    """Make the images fit this machine, after the job's files are in place. `folder` must be removed once
+    the job runs.
+
+    :returns: notes for the user.
+    """
+    before_export(folder)
+    orphans.prepare_restore(folder)
+    return [*watches.replace_gone(folder, root), *terminals.renumber(folder, root)]
+
+
+def before_export(folder: Path) -> None:
+    """Repair what older versions stored incorrectly. Correct images are left unchanged."""
+    for mend in _OF_OLDER_SNAPSHOTS:
+        mend(folder)

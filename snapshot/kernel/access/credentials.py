@@ -1,0 +1,177 @@
+"""Working on files with somebody else's ids, groups and capabilities, so that the kernel decides.
+
+Credentials belong to a thread (nptl(7)); glibc's wrappers would change all threads. The real and saved ids
+stay ours, so that user can neither signal nor trace us.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import pwd
+import stat
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import TypeVar
+
+from cw_snapshot.snapshot.kernel import architecture
+from cw_snapshot.snapshot.kernel.access import rights
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
+
+_T = TypeVar("_T")
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_SETRESUID, _SETRESGID, _SETGROUPS = (147, 149, 159) if architecture.ARM else (117, 119, 116)
+_FACCESSAT2, _AT_EACCESS, _AT_EMPTY_PATH = 439, 0x200, 0x1000
+_CAPABILITY_VERSION, _WORD = 0x20080522, 32
+_OVER_FILES = 0x1F
+"""CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER and CAP_FSETID (linux/capability.h)."""
+_NO_GROUP = 65534
+_OPEN_FLAGS = {os.R_OK: os.O_RDONLY, os.W_OK: os.O_WRONLY, os.R_OK | os.W_OK: os.O_RDWR}
+_thread = threading.local()
+
+
+@dataclass(frozen=True, slots=True)
+class Credentials:
+    """Ids are those of our user namespace; `capabilities` is a bit mask."""
+
+    uid: int
+    gid: int
+    groups: tuple[int, ...] = ()
+    capabilities: int = 0
+
+
+_OURS = Credentials(0, os.getegid(), capabilities=-1)
+
+
+def of_account(uid: int) -> Credentials:
+    """A user with the groups that the account has now; without an account, with none."""
+    try:
+        entry = pwd.getpwuid(uid)
+    except KeyError:
+        return Credentials(uid, _NO_GROUP)
+    return Credentials(uid, entry.pw_gid, tuple(os.getgrouplist(entry.pw_name, entry.pw_gid)))
+
+
+def of_container(root: ContainerRoot) -> Credentials:
+    """Those of the container's process. One that may become any user reaches any user's files.
+
+    :raises ProcessGoneError: it has exited.
+    """
+    if root.user:
+        return Credentials(root.user[0], root.user[1], tuple(root.user[2]))
+    has = rights.of_process(root.pid)
+    more = _OVER_FILES if has.permitted & rights.SETUID else 0
+    return Credentials(has.uid, has.gid, has.groups, has.permitted | more)
+
+
+def call_as(who: Credentials | None, work: Callable[[], _T]) -> _T:
+    """Call `work` in a thread that has these credentials; with None, or if we are not root, as we are.
+
+    `work` must import nothing: the user may be unable to read our Python.
+    """
+    if who is None or os.geteuid():
+        return work()
+
+    def demoted() -> _T:
+        _check(_LIBC.syscall(_SETGROUPS, len(who.groups), (ctypes.c_uint * len(who.groups))(*who.groups)))
+        _become(who)
+        return work()
+
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(demoted).result()
+
+
+def acting_as() -> Credentials | None:
+    """Whose credentials :func:`call_as` has given this thread."""
+    who: Credentials = getattr(_thread, "who", _OURS)
+    return None if who is _OURS else who
+
+
+@contextmanager
+def as_ourselves() -> Iterator[None]:
+    """Within :func:`call_as`, have our own ids and capabilities for a while."""
+    if who := acting_as():
+        _become(_OURS)
+    try:
+        yield
+    finally:
+        if who:
+            _become(who)
+
+
+def _become(who: Credentials) -> None:
+    _set_effective(-1)
+    _check(_LIBC.syscall(_SETRESGID, -1, ctypes.c_uint(who.gid), -1))
+    _check(_LIBC.syscall(_SETRESUID, -1, ctypes.c_uint(who.uid), -1))  # /proc/sys goes by the effective uid
+    _set_effective(who.capabilities)
+    _thread.who = who
+
+
+def _set_effective(capabilities: int) -> None:
+    """As far as they are permitted to us. Two words each of effective, permitted, inheritable (capget(2))."""
+    header, sets = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0), (ctypes.c_uint32 * 6)()
+    _check(_LIBC.capget(header, sets))
+    sets[0], sets[3] = sets[1] & capabilities, sets[4] & capabilities >> _WORD
+    _check(_LIBC.capset(header, sets))
+
+
+def _check(result: int) -> None:
+    if result:
+        why = f"acting as a job's owner needs CAP_SETUID and CAP_SETGID: {os.strerror(ctypes.get_errno())}"
+        raise OSError(ctypes.get_errno(), why)
+
+
+def require(fd: int, wanted: int) -> None:
+    """Raise OSError unless this thread may use a held file so. Nothing is opened: that would break leases,
+    act on devices and copy files up in an overlay.
+
+    :param wanted: os.R_OK, os.W_OK and os.X_OK.
+    """
+    if not wanted or not _LIBC.syscall(_FACCESSAT2, fd, b"", wanted, _AT_EACCESS | _AT_EMPTY_PATH):
+        return
+    if (number := ctypes.get_errno()) != errno.ENOSYS:
+        raise OSError(number, os.strerror(number))
+    _try(fd, wanted)
+
+
+def _try(fd: int, wanted: int) -> None:
+    """Before Linux 5.8, access(2) knows only the real ids. Whether a folder can be written shows later."""
+    if stat.S_ISDIR(os.fstat(fd).st_mode):
+        os.close(os.open(".", os.O_RDONLY if wanted & os.R_OK else os.O_PATH, dir_fd=fd))
+        return
+    flags = _OPEN_FLAGS.get(wanted, os.O_RDONLY) | os.O_NONBLOCK | os.O_NOCTTY
+    try:
+        os.close(os.open(f"/proc/self/fd/{fd}", flags))
+    except OSError as error:
+        if error.errno != errno.ENXIO:  # a FIFO without a reader
+            raise
+
+
+def reopen(fd: int, flags: int) -> int:
+    """Open a held file. The mode of a user's own file does not stop them, since they could change it."""
+    try:
+        return os.open(f"/proc/self/fd/{fd}", flags)
+    except PermissionError:
+        if os.fstat(fd).st_uid != os.geteuid():
+            raise
+    with as_ourselves():
+        return os.open(f"/proc/self/fd/{fd}", flags)
+
+
+def set_owner_and_mode(fd: int, uid: int, gid: int, mode: int) -> None:
+    """Within :func:`call_as`, a new file keeps the owner or group that the user may not change. Another group
+    than `gid` gets no more than everybody."""
+    try:
+        os.fchown(fd, uid, gid)
+    except PermissionError:
+        if not acting_as():
+            raise
+        with suppress(PermissionError):
+            os.fchown(fd, -1, gid)
+        if os.fstat(fd).st_gid != gid:
+            mode &= ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3
+    os.fchmod(fd, mode)

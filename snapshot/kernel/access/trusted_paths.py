@@ -1,0 +1,186 @@
+"""Reaching a job's files as root without following a link that somebody else may have made.
+
+The paths in a snapshot contain no symbolic links: the kernel wrote them. A link found there later is either
+the administrator's (/scratch -> /mnt/scratch on another node) or a user's, who could point it at any file of
+root's. Paths are walked one name at a time, and only the first kind is followed. openat2's
+RESOLVE_NO_SYMLINKS can't tell the two apart.
+
+In a container no link is the administrator's: uid 0 there is a user, too.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+
+ROOT = Path("/")
+_HOLD = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+"""Opens nothing: no FIFO blocks, no device acts (open(2))."""
+_OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
+_MOST_LINKS = 40
+"""Same as the kernel's MAXSYMLINKS."""
+
+
+class ForeignLinkError(OSError):
+    """A path leads through a symbolic link that a user made or could replace."""
+
+    def __init__(self, link: str, whose: str) -> None:
+        super().__init__(errno.ELOOP, f"{link} is a symbolic link {whose}, which root does not follow")
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """A file or folder, held by an O_PATH descriptor."""
+
+    fd: int
+    stat: os.stat_result
+    above: Sequence[int]
+    """Descriptors of the folders on the way."""
+
+    @property
+    def exposed(self) -> bool:
+        """Whether somebody but root can write one of these folders."""
+        return any(seen.st_uid or seen.st_mode & _OTHERS_WRITE for seen in map(os.fstat, self.above))
+
+    @property
+    def path(self) -> Path:
+        """A path to exactly this inode, whatever happens to its names."""
+        return Path(f"/proc/self/fd/{self.fd}")
+
+
+@contextmanager
+def hold(path: str | Path, root: Root = ROOT, *, make: int | None = None) -> Iterator[Held]:
+    """Hold what an absolute path names.
+
+    :param root: our path to the job's file system root.
+    :param make: create what is missing, as folders with this mode.
+    :raises ForeignLinkError, OSError: it can't be reached.
+    """
+    fds = [os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)]
+    try:
+        _walk(fds, os.fspath(path), make, _refuse if isinstance(root, ContainerRoot) else _refuse_foreign)
+        yield Held(fds[-1], os.fstat(fds[-1]), fds[:-1])
+    finally:
+        for fd in fds:
+            os.close(fd)
+
+
+def look(path: str | Path, root: Root = ROOT) -> os.stat_result:
+    """`stat` by the rules of :func:`hold`."""
+    with hold(path, root) as held:
+        return held.stat
+
+
+def look_at_name(path: str | Path, root: Root = ROOT) -> os.stat_result:
+    """`lstat` by the rules of :func:`hold`."""
+    with hold(Path(path).parent, root) as folder:
+        return os.lstat(Path(path).name or ".", dir_fd=folder.fd)
+
+
+def exists(path: str | Path, root: Root = ROOT) -> bool:
+    """Whether :func:`look_at_name` finds something."""
+    try:
+        look_at_name(path, root)
+    except OSError:
+        return False
+    return True
+
+
+def resolve(path: str | Path, root: Root) -> str:
+    """An existing path without its links, whoever made them. They are read as text, within `root`.
+
+    :raises ForeignLinkError: one is in /proc, where the kernel does not go by the text (symlink(7)).
+    """
+
+    def refuse_magic(link: str, _seen: os.stat_result, _folder: int) -> None:
+        if link.startswith("/proc/"):
+            raise ForeignLinkError(link, "of the kernel")
+
+    fds = [os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)]
+    try:
+        return _walk(fds, os.fspath(path), None, refuse_magic)
+    finally:
+        for fd in fds:
+            os.close(fd)
+
+
+def _refuse(link: str, _seen: os.stat_result, _folder: int) -> None:
+    raise ForeignLinkError(link, "in a container")
+
+
+def _refuse_foreign(link: str, seen: os.stat_result, folder: int) -> None:
+    if not _is_ours(seen, os.fstat(folder)):
+        uid = seen.st_uid
+        raise ForeignLinkError(link, f"of uid {uid}" if uid else "in a folder that others can write")
+
+
+def _walk(
+    fds: list[int], path: str, make: int | None, check: Callable[[str, os.stat_result, int], None]
+) -> str:
+    """Extend `fds`, which holds the root, by a descriptor for each name on the way; return where it ends.
+
+    :param check: called with each link and its folder before the link is followed.
+    """
+    names, walked, links = path.split("/")[::-1], list[str](), 0
+
+    def up(levels: int) -> None:
+        for _ in range(min(levels, len(walked))):
+            os.close(fds.pop())
+            walked.pop()
+
+    while names:
+        name = names.pop()
+        if name in ("", ".", ".."):
+            up(name == "..")
+            continue
+        try:
+            fds.append(_open(name, fds[-1], make))
+        except OSError as error:
+            raise OSError(error.errno, error.strerror, path) from None
+        walked.append(name)
+        seen = os.fstat(fds[-1])
+        if not stat.S_ISLNK(seen.st_mode):
+            continue
+        check("/" + "/".join(walked), seen, fds[-2])
+        if (links := links + 1) > _MOST_LINKS:
+            raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
+        target = os.readlink("", dir_fd=fds[-1])
+        up(len(walked) if target.startswith("/") else 1)
+        names += target.split("/")[::-1]
+    return "/" + "/".join(walked)
+
+
+def _open(name: str, folder: int, make: int | None) -> int:
+    try:
+        # Only O_DIRECTORY triggers an automount (fs/namei.c, follow_automount).
+        return os.open(name, _HOLD | os.O_DIRECTORY, dir_fd=folder)
+    except NotADirectoryError:
+        pass
+    except FileNotFoundError:
+        if make is None:
+            raise
+        with suppress(FileExistsError):
+            mask = os.umask(0o022)  # a chmod afterwards could hit something else
+            try:
+                os.mkdir(name, make, dir_fd=folder)
+            finally:
+                os.umask(mask)
+    return os.open(name, _HOLD, dir_fd=folder)
+
+
+def is_foreign(seen: os.stat_result) -> bool:
+    """Whether the owner is neither root nor the caller, who may have come through sudo."""
+    return seen.st_uid not in (0, os.getuid()) and str(seen.st_uid) != os.environ.get("SUDO_UID")
+
+
+def _is_ours(link: os.stat_result, folder: os.stat_result) -> bool:
+    """Whether only root or we could have put the link there."""
+    closed = not folder.st_mode & _OTHERS_WRITE or folder.st_mode & stat.S_ISVTX
+    return bool(closed) and not is_foreign(link) and not is_foreign(folder)

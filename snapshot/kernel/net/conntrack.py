@@ -1,0 +1,190 @@
+"""Querying and clearing the kernel's connection tracking in our network namespace.
+
+A connection that was redirected (:mod:`cw_snapshot.snapshot.network.translation.old_addresses`) stays tracked
+for days after it closes (nf_conntrack_tcp_timeout_established). A restored one with the same endpoints, which
+no longer needs redirecting, would be a second user of the tracked reply: the kernel then gives it another
+port (net/netfilter/nf_nat_core.c, get_unique_tuple), and the other end does not recognize it.
+
+This runs for each connection during a pause, for which pyroute2 is too slow: 0.7 ms a request.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import struct
+import threading
+from collections.abc import Collection, Iterable, Iterator
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from pathlib import Path
+
+from cw_snapshot.snapshot.kernel.net import nft
+from cw_snapshot.snapshot.kernel.net.netlink import (
+    ATTRIBUTE,
+    NESTED,
+    REQUEST_ALL,
+    REQUEST_WITH_ACK,
+    attributes,
+)
+
+Ends = tuple[IPv4Address | IPv6Address, int, IPv4Address | IPv6Address, int]
+"""Address and port of both endpoints."""
+
+_NOT_TRACKED = (errno.ENOENT, errno.EINVAL)
+"""No such connection, or the kernel lacks nf_conntrack_netlink, in which case nothing was redirected."""
+
+# linux/netlink.h and linux/netfilter/nfnetlink_conntrack.h
+_HEADER = struct.Struct("=IHHIIB3x")
+_ERROR_CODE = struct.Struct("=16xi")
+_ERROR, _GET, _DELETE = 2, 0x101, 0x102
+_DONE = 3
+_ORIGINAL, _REPLY = 1, 2
+_ADDRESSES, _PORTS = 1, 2
+_V4_SOURCE, _V6_SOURCE = 1, 3
+_PROTOCOL, _SPORT, _DPORT = 1, 2, 3
+
+_turn = threading.Lock()
+_COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
+
+
+class ConntrackError(Exception):
+    """The kernel's error."""
+
+
+def _tracked() -> int | None:
+    """How many connections are tracked in our network namespace (net/netfilter/nf_conntrack_standalone.c);
+    None if the kernel does not report it."""
+    try:
+        return int(_COUNT.read_text())
+    except (OSError, ValueError):
+        return None
+
+
+def forget(connections: Iterable[Ends]) -> None:
+    """Forget TCP connections, whichever end opened them. Untracked ones are fine.
+
+    :raises ConntrackError: one is still tracked.
+    """
+    if _tracked() == 0:
+        return
+    for ends in connections:
+        _ask(_DELETE, socket.IPPROTO_TCP, ends)
+        _ask(_DELETE, socket.IPPROTO_TCP, reverse(ends))
+
+
+def forget_leading_to(addresses: Collection[str], connections: Iterable[Ends]) -> None:
+    """Forget those of our own TCP connections that are tracked and really go to one of these addresses.
+
+    :raises ConntrackError: one is still tracked.
+    """
+    for ends in connections if _tracked() != 0 else ():
+        found = attributes(_ask(_GET, socket.IPPROTO_TCP, ends))
+        if found and str(_ends(found[_REPLY])[0]) in addresses:
+            _ask(_DELETE, socket.IPPROTO_TCP, ends)
+
+
+def forget_datagrams(ports: Collection[tuple[str, int]]) -> None:
+    """Forget UDP flows with an end at one of these addresses and ports: new NAT rules skip tracked flows.
+
+    :raises ConntrackError: one is still tracked.
+    """
+    for ends in tracked_at(socket.IPPROTO_UDP, ports):
+        _ask(_DELETE, socket.IPPROTO_UDP, ends)
+
+
+def tracked_at(protocol: int, ports: Collection[tuple[str, int]]) -> list[Ends]:
+    """The flows that, before any NAT, have an end at one of these addresses and ports.
+
+    :raises ConntrackError: the kernel does not tell.
+    """
+    if not ports or _tracked() == 0:
+        return []
+    try:
+        found = [_ends(t) for t in _tuples() if attributes(attributes(t)[_PORTS])[_PROTOCOL][0] == protocol]
+    except OSError as error:
+        raise ConntrackError(error.strerror) from error
+    return [e for e in found if (str(e[0]), e[1]) in ports or (str(e[2]), e[3]) in ports]
+
+
+def _tuples() -> Iterator[bytes]:
+    """The original direction of everything that is tracked."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, nft.NETLINK_NETFILTER) as sock:
+        sock.send(_HEADER.pack(_HEADER.size, _GET, REQUEST_ALL, 0, 0, socket.AF_UNSPEC))
+        data = b""
+        while data := data or sock.recv(1 << 16):
+            length, kind, *_ = _HEADER.unpack_from(data)
+            if kind in (_DONE, _ERROR):
+                return
+            yield attributes(data[_HEADER.size : length])[_ORIGINAL]
+            data = data[length:]
+
+
+def answers(protocol: int, packets: Ends) -> Ends:
+    """The source and destination that answers to some packets have on the other side of any NAT.
+
+    :param packets: their source and destination before NAT.
+    :raises ConntrackError: the kernel does not tell.
+    """
+    found = attributes(_ask(_GET, protocol, packets)) if _tracked() != 0 else {}
+    if not found:
+        return reverse(packets)
+    original, reply = _ends(found[_ORIGINAL]), _ends(found[_REPLY])
+    return reply if original == packets else original
+
+
+def reverse(ends: Ends) -> Ends:
+    """The other direction."""
+    return ends[2], ends[3], ends[0], ends[1]
+
+
+def _attribute(kind: int, *parts: bytes) -> bytes:
+    data = b"".join(parts)
+    return ATTRIBUTE.pack(ATTRIBUTE.size + len(data), kind) + data + bytes(-len(data) % 4)
+
+
+def _ends(data: bytes) -> Ends:
+    parts = attributes(data)
+    source, target = (ip_address(raw) for _, raw in sorted(attributes(parts[_ADDRESSES]).items()))
+    ports = attributes(parts[_PORTS])
+    return source, int.from_bytes(ports[_SPORT], "big"), target, int.from_bytes(ports[_DPORT], "big")
+
+
+def _request(verb: int, protocol: int, ends: Ends) -> bytes:
+    source, sport, target, dport = ends
+    family, first = (socket.AF_INET, _V4_SOURCE) if source.version == 4 else (socket.AF_INET6, _V6_SOURCE)
+    addresses = _attribute(first, source.packed), _attribute(first + 1, target.packed)
+    ports = _attribute(_SPORT, sport.to_bytes(2, "big")), _attribute(_DPORT, dport.to_bytes(2, "big"))
+    # The kernel searches the tuples of both directions, whichever attribute it comes in.
+    body = _attribute(
+        _ORIGINAL | NESTED,
+        _attribute(_ADDRESSES | NESTED, *addresses),
+        _attribute(_PORTS | NESTED, _attribute(_PROTOCOL, bytes([protocol])), *ports),
+    )
+    return _HEADER.pack(_HEADER.size + len(body), verb, REQUEST_WITH_ACK, 0, 0, family) + body
+
+
+@lru_cache(maxsize=1)
+def _socket(_pid: int, _network: int) -> int:
+    """A descriptor that stays open, because closing it is slow after a change of nftables."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, nft.NETLINK_NETFILTER) as sock:
+        sock.setblocking(True)
+        return sock.detach()
+
+
+def _ask(verb: int, protocol: int, ends: Ends) -> bytes:
+    """The attributes of the kernel's answer; empty if it has none."""
+    answer = b""
+    try:
+        with _turn:
+            fd = _socket(os.getpid(), nft.network())
+            os.write(fd, _request(verb, protocol, ends))
+            while _HEADER.unpack_from(message := os.read(fd, 1 << 13))[1] != _ERROR:
+                answer = message[_HEADER.size :]
+    except OSError as error:
+        raise ConntrackError(error.strerror) from error
+    code = -_ERROR_CODE.unpack_from(message)[0]
+    if code and code not in _NOT_TRACKED:
+        raise ConntrackError(os.strerror(code))
+    return answer

@@ -1,0 +1,128 @@
+"""The TCP sockets of our network namespace, including those that no descriptor holds (sock_diag(7)).
+
+Unlike /proc/net/tcp, the kernel filters by state: a busy server has tens of thousands in TIME_WAIT.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import struct
+from collections.abc import Iterable
+from enum import IntEnum
+from ipaddress import IPv4Address, IPv6Address
+from typing import NamedTuple
+
+from cw_snapshot.snapshot.kernel.net.netlink import (
+    BY_FAMILY,
+    REQUEST,
+    REQUEST_ALL,
+    REQUEST_WITH_ACK,
+    ask,
+    sock_diag,
+)
+
+Address = IPv4Address | IPv6Address
+
+# linux/sock_diag.h and linux/inet_diag.h
+_BOTH_FAMILIES, _DESTROY = 18, 21
+_ENDS = struct.Struct("!HH16s16s4x")
+_ANY_COOKIE = b"\xff" * 8
+_ID = slice(4, 52)
+_QUEUES_AND_INODE = struct.Struct("=56xII4xI")
+
+
+class State(IntEnum):
+    """include/net/tcp_states.h."""
+
+    ESTABLISHED = 1
+    SYN_SENT = 2
+    SYN_RECV = 3
+    FIN_WAIT1 = 4
+    FIN_WAIT2 = 5
+    TIME_WAIT = 6
+    CLOSE = 7
+    CLOSE_WAIT = 8
+    LAST_ACK = 9
+    LISTEN = 10
+    CLOSING = 11
+
+
+RECEIVING = (State.ESTABLISHED, State.FIN_WAIT1, State.FIN_WAIT2)
+"""Connected, and the other end's FIN has not arrived."""
+DELIVERING = (State.FIN_WAIT1, State.CLOSING, State.LAST_ACK)
+"""Closed or shut down, and the other end has not acknowledged all of it."""
+
+
+class Socket(NamedTuple):
+    """IPv4 addresses of dual-stack sockets are plain."""
+
+    local: Address
+    local_port: int
+    remote: Address
+    remote_port: int
+    state: int
+    unread: int
+    """Bytes, and one for a FIN. For a listener: connections in its accept queue."""
+    unacknowledged: int
+    """Bytes, and one for a FIN."""
+    inode: int
+    """0 if it has not been accepted yet, or has been closed."""
+
+
+def sockets(*states: State, port: int = 0) -> list[Socket]:
+    """Those in these states.
+
+    :param port: only those with this local port.
+    :raises OSError: the kernel lacks CONFIG_INET_TCP_DIAG, which criu needs too.
+    """
+    # The older request walks the kernel's table once for both families.
+    wanted = _ENDS.pack(port, 0, b"", b"") + _ANY_COOKIE + struct.pack("=II", sum(1 << s for s in states), 0)
+    with sock_diag() as link:
+        return list(map(_parsed, ask(link, _BOTH_FAMILIES, REQUEST_ALL, bytes(4) + wanted)))
+
+
+def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> None:
+    """Destroy what remains of closed connections with these local and remote ends. It stays on a kernel
+    without CONFIG_INET_DIAG_DESTROY, and before Linux 6.0 in TIME_WAIT."""
+    closed = (*DELIVERING, State.FIN_WAIT2, State.TIME_WAIT)
+    with sock_diag() as link:
+        for local, local_port, remote, remote_port in connections:
+            family = socket.AF_INET if local.version == 4 else socket.AF_INET6
+            head = struct.pack("=BB2xI", family, socket.IPPROTO_TCP, 0)
+            ends = _ENDS.pack(local_port, remote_port, local.packed, remote.packed)
+            try:
+                found = next(ask(link, BY_FAMILY, REQUEST, head + ends + _ANY_COOKIE))
+                if (sock := _parsed(found)).state in closed and not sock.inode:
+                    # The cookie makes sure that it is still that socket.
+                    list(ask(link, _DESTROY, REQUEST_WITH_ACK, head + ends + found[_ID][-8:]))
+            except OSError as error:
+                if error.errno not in (errno.ENOENT, errno.ESTALE, errno.EOPNOTSUPP):
+                    raise
+
+
+def can_destroy_time_wait() -> bool:
+    """Whether :func:`destroy_closed` works for every state."""
+    with sock_diag() as link:
+        nobody = (
+            struct.pack("=BB2xI", socket.AF_INET, socket.IPPROTO_TCP, 0) + bytes(_ENDS.size) + _ANY_COOKIE
+        )
+        try:
+            list(ask(link, _DESTROY, REQUEST_WITH_ACK, nobody))
+        except OSError as error:
+            return error.errno == errno.ENOENT and int(os.uname().release.partition(".")[0]) >= 6
+    return False
+
+
+def _parsed(answer: bytes) -> Socket:
+    local_port, remote_port, *raw = _ENDS.unpack_from(answer, _ID.start)
+    local, remote = (_address(answer[0], one) for one in raw)
+    return Socket(local, local_port, remote, remote_port, answer[1], *_QUEUES_AND_INODE.unpack_from(answer))
+
+
+def _address(family: int, raw: bytes) -> Address:
+    if family == socket.AF_INET:
+        return IPv4Address(raw[:4])
+    address = IPv6Address(raw)
+    return address.ipv4_mapped or address

@@ -1,0 +1,176 @@
+"""The files of /proc and /sys in criu's images, and their record in a snapshot's metadata."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import asdict, dataclass, replace
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, absolute
+from cw_snapshot.snapshot.kernel_files.cgroup_files import GroupFile, Groups, of_processes
+
+KEY = "kernel_files"
+"""In a tree's metadata."""
+
+OF_TASK = re.compile(r"/proc/(\d{1,9})(?:/task/(\d{1,9}))?(?:/(.*))?", re.ASCII | re.DOTALL)
+"""Groups: a pid, a thread's id if any, and the name below."""
+
+
+class Kind(StrEnum):
+    """Whose file it is."""
+
+    NODE = "node"
+    PROCESS = "process"
+    """Of a process of the job, or of its init."""
+    THREAD = "thread"
+    """It does not exist yet when criu opens files: a thread's file, or one about a descriptor or mapping."""
+    ENDED = "ended"
+    """Of a task that has exited, or is not part of the job."""
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """One open file, working directory or inotify watch."""
+
+    path: str
+    kind: Kind
+    writes: bool = False
+    folder: bool = False
+    pinned: bool = False
+    """It is more than a descriptor: mapped, in an epoll set, in flight, or a working directory."""
+    watch: bool = False
+    denied: bool = False
+    """Its holder could not open it again: it is of a process that is no longer dumpable (prctl(2))."""
+    group: GroupFile | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Descriptor:
+    """A process's descriptor of an open file."""
+
+    ns_pid: int
+    fd: int
+    cloexec: bool
+
+
+class Images:
+    """The kernel's files in criu's images in `folder`. :attr:`entries` is empty if there are none."""
+
+    def __init__(self, folder: Path) -> None:
+        self.entries: list[Any] = []
+        self.files: list[tuple[Any, Held]] = []
+        self.watches: list[tuple[Any, Held]] = []
+        self.descriptors: dict[int, list[Descriptor]] = defaultdict(list)
+        """By the id of the open file."""
+        data = (folder / "files.img").read_bytes()
+        if not any(top[1:-1].encode() + b"/" in data for top in KERNEL_S_OWN):  # a move's pause gets here
+            return
+        entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+        regs = [e.reg for e in entries if not e.reg.ext and absolute(e.reg.name).startswith(KERNEL_S_OWN)]
+        handles = [w.f_handle for e in entries for w in e.ify.wd]
+        handles = [h for h in handles if os.fsdecode(h.path).startswith(KERNEL_S_OWN)]
+        if not (regs or handles):
+            return
+        self.entries = entries
+        tasks = images.tasks(folder)
+        threads = {1: (1,)} | {task.ns_pid: task.threads for task in tasks}
+        fds, pinned = self._read_tasks(folder)
+        for reg in regs:
+            path = absolute(reg.name)
+            below = match[3] or "" if (match := OF_TASK.fullmatch(path)) else ""
+            if below.startswith("net/") and kind_of(path, threads, fds) is not Kind.PROCESS:
+                path = reg.name = f"/proc/{tasks[0].ns_pid}/{below}"  # it outlives the task that opened it
+            held = Held(
+                path,
+                kind_of(path, threads, fds),
+                writes=reg.flags & images.O_ACCMODE != os.O_RDONLY,
+                folder=stat.S_ISDIR(reg.mode),
+                pinned=reg.id in pinned or reg.id not in self.descriptors,
+                denied=self._is_denied(folder, reg, threads),
+            )
+            self.files.append((reg, held))
+        for handle in handles:
+            path = os.fsdecode(handle.path)
+            self.watches.append((handle, Held(path, kind_of(path, threads, fds), watch=True)))
+
+    def _is_denied(self, folder: Path, reg: Any, threads: Mapping[int, Collection[int]]) -> bool:
+        """The files of such a process belong to root, and only it passes their ptrace check (proc_pid(5))."""
+        match = OF_TASK.fullmatch(absolute(reg.name))
+        process = next((p for p, tids in threads.items() if match and int(match[1]) in tids), 0)
+        if (
+            not (mm := folder / f"mm-{process}.img").exists()
+            or images.load(mm, "mm", "mm_entry")[0].dumpable == 1
+        ):
+            return False
+        open_to_all = reg.mode & stat.S_IROTH and reg.flags & images.O_ACCMODE == os.O_RDONLY
+        holders = {d.ns_pid for d in self.descriptors.get(reg.id, ())} - ({process} if open_to_all else set())
+        cores = (images.load(folder / f"core-{pid}.img", "core", "core_entry")[0] for pid in holders)
+        return any(core.thread_core.creds.fsuid for core in cores)
+
+    def _read_tasks(self, folder: Path) -> tuple[dict[int, set[int]], set[int]]:
+        """Each process's descriptors, and the ids of files that epoll sets or mappings refer to."""
+        polled = {e.id: {target.tfd for target in e.epfd.tfd} for e in self.entries if e.HasField("epfd")}
+        fds, pinned = {}, set()
+        for pid in (t.ns_pid for t in images.tasks(folder) if images.has_memory(folder, t.ns_pid)):
+            table = images.descriptors(folder, pid)
+            targets = {fd for one in table for fd in polled.get(one.id, ())}
+            fds[pid] = {one.fd for one in table}
+            pinned |= {one.id for one in table if one.fd in targets}
+            of_files = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
+            pinned |= {vma.file_id for vma in images.vmas(folder, pid) if vma.status & of_files}
+            for one in table:
+                self.descriptors[one.id].append(Descriptor(pid, one.fd, bool(one.flags & 1)))
+        return fds, pinned
+
+
+def kind_of(path: str, threads: Mapping[int, Collection[int]], fds: Mapping[int, Collection[int]]) -> Kind:
+    """:param threads, fds: by the pids of the job's processes."""
+    if not (match := OF_TASK.fullmatch(path)):
+        return Kind.NODE
+    pid, name = int(match[1]), match[3] or ""
+    tid = int(match[2] or pid)
+    process = next((leader for leader, tids in threads.items() if pid in tids), 0)
+    if tid not in threads.get(process, ()):
+        return Kind.ENDED
+    top, _, below = name.partition("/")
+    if top in ("fd", "fdinfo") and below:
+        return Kind.THREAD if below in map(str, fds.get(process, ())) else Kind.ENDED
+    return Kind.PROCESS if process == pid == tid and not (top == "map_files" and below) else Kind.THREAD
+
+
+def of_images(folder: Path, root: Groups, pids: Iterable[int]) -> list[Held]:
+    """At a take.
+
+    :param root: the groups of the job's root.
+    :param pids: its processes, which may be in others.
+    """
+    found = Images(folder)
+    different = dict.fromkeys(held for _, held in (*found.files, *found.watches))
+    others = of_processes(pids).memberships if different else ()
+    groups = replace(root, memberships=(*root.memberships, *others))
+    return [replace(held, group=groups.locate(held.path)) for held in different]
+
+
+def to_metadata(files: list[Held]) -> dict[str, Any]:
+    def plain(held: Held) -> dict[str, Any]:
+        return {name: value for name, value in asdict(held).items() if value} | {"kind": held.kind.value}
+
+    return {KEY: [plain(held) for held in files]} if files else {}
+
+
+def of_metadata(metadata: Mapping[str, Any]) -> list[Held]:
+    """Empty for a snapshot of a release that did not record them."""
+    return [
+        Held(
+            **one
+            | {"kind": Kind(one["kind"]), "group": GroupFile(**one["group"]) if "group" in one else None}
+        )
+        for one in metadata.get(KEY, ())
+    ]

@@ -1,0 +1,70 @@
+"""Which mapped files a snapshot has a copy of. Pure.
+
+Names decide what belongs to the system. Asking dpkg or rpm takes up to seconds, and they don't know what
+their scripts generate, such as locale-archive.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from cw_snapshot.snapshot.files.records import OLD_COPY
+from cw_snapshot.snapshot.runtimes.injected_files import is_driver_file
+
+_OWN_FILE_BYTES = 4 << 20
+_OWN_TOTAL_BYTES = 32 << 20
+"""Of libraries in no package. A Python environment has gigabytes, and patching a node leaves it alone."""
+_MOST_FILES = 512
+"""Each costs a descriptor until it is stored."""
+
+_SYSTEM = re.compile(r"/(usr/(?!local/)|(s?bin|lib(32|64)?)/)")
+_DRIVER = re.compile(
+    r".*/(lib(cuda|cudadebugger|nvcuvid|nvoptix|nvidia-[^/]+|[^/]+_nvidia|gdrapi"
+    r"|ibverbs|rdmacm|mlx[45]|efa|mana|hns|ionic|[^/]+-rdmav\d+)"
+    r"(-[0-9a-f]{8})?"  # as auditwheel names it in a wheel
+    r"\.so[.\d]*|libibverbs/[^/]+)",
+    re.DOTALL,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Mapped:
+    """A file that the job has mapped, and can't change."""
+
+    path: str
+    size: int
+    code: bool
+    """A mapping of it is executable."""
+    old_copy: bool = False
+    """A restore gave it to the job, so no other node has it."""
+
+
+def is_system(path: str) -> bool:
+    """Whether it lies where only the system's packages install."""
+    return bool(_SYSTEM.match(path))
+
+
+def is_driver(path: str) -> bool:
+    """Whether it is part of the GPU driver or of rdma-core, which must fit the node's kernel and devices."""
+    return bool(_DRIVER.fullmatch(path)) or is_driver_file(path)
+
+
+def choose(mapped: Iterable[Mapped], budget: int) -> list[Mapped]:
+    """Old copies whatever their size; within `budget` bytes, the system's files, then the job's own small
+    libraries. The smallest come first, so that one large library does not displace libc."""
+    files = sorted((m for m in mapped if m.size and not is_driver(m.path)), key=lambda m: (m.size, m.path))
+    # A restore would take the name of a user's file for its origin, and tell that user what is there.
+    others = [m for m in files if not OLD_COPY.fullmatch(m.path)]
+    system = _within([m for m in others if is_system(m.path)], budget)
+    own = [m for m in others if m.code and m.size <= _OWN_FILE_BYTES and not is_system(m.path)]
+    left = min(budget - sum(m.size for m in system), _OWN_TOTAL_BYTES)
+    return [m for m in files if m.old_copy] + (system + _within(own, left))[:_MOST_FILES]
+
+
+def _within(ascending: list[Mapped], budget: int) -> list[Mapped]:
+    for count, file in enumerate(ascending):
+        if (budget := budget - file.size) < 0:
+            return ascending[:count]
+    return ascending

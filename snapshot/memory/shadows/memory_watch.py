@@ -1,0 +1,143 @@
+"""Watching the memory that is left to a job while its shadows live.
+
+A shadow costs what the job rewrites. When that does not fit, the kernel kills the shadow and not the job
+(oom_score_adj 1000), but only after it has slowed the job down by reclaiming memory; so the shadows are
+dropped a little earlier. The snapshot is lost either way, but the job survives. With memory.oom.group it
+would not, so there the job resumes only when the shadows fit (snapshot/preflight/job/shadow_budget.py).
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import cgroups
+from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
+
+_RESERVE_PARTS = 32
+"""The job keeps a reserve of the limit divided by this ..."""
+_LEAST_RESERVE = 16 << 20
+_LARGEST_RESERVE = 512 << 20
+"""... within these bounds, and at most half of the headroom it had when it was stopped."""
+_FASTEST_WRITER = 8 << 30
+"""Bytes per second: more than a few CPUs can copy on write (about 1 GiB/s each)."""
+_LONGEST_WAIT = 0.25
+_SHORTEST_WAIT = 0.005
+
+
+class MemoryShortError(CwError):
+    """The memory left to the job ran short while its pages were read, so the shadows were dropped before the
+    kernel had to kill a process; the snapshot is lost, but the job keeps running.
+
+    Fix: raise the limit, take when the job writes less, or take with `--stop`, which needs no extra
+    memory.
+    """
+
+    code = "memory-short"
+    exit_code = ExitCode.LOST
+
+
+class ShadowKilledForMemoryError(CwError):
+    """The job's memory ran out while its pages were read, and the kernel killed a shadow; the snapshot is
+    lost, but the job keeps running.
+
+    Fix: raise the limit, take when the job writes less, or take with `--stop`, which needs no extra
+    memory.
+    """
+
+    code = "shadow-killed-for-memory"
+    exit_code = ExitCode.LOST
+
+
+def reserve(at_stop: MemoryGroup) -> int:
+    """Headroom, in bytes, below which the shadows are dropped."""
+    usual = min(max(at_stop.limit // _RESERVE_PARTS, _LEAST_RESERVE), _LARGEST_RESERVE)
+    return min(usual, at_stop.headroom // 2)
+
+
+def wait_seconds(spare: int) -> float:
+    """How long the next check can wait when `spare` bytes are left."""
+    return min(_LONGEST_WAIT, max(_SHORTEST_WAIT, spare / _FASTEST_WRITER))
+
+
+class MemoryWatch:
+    """Watches all memory limits of some processes. Create it before they stop: its first reading is the
+    baseline.
+
+    :param pids: the processes of the job.
+    """
+
+    def __init__(self, pids: Iterable[int]) -> None:
+        self._folders = cgroups.folders(pids, "memory")
+        self._before = {group.place: group for group in self.look()}
+        self._reserve = {place: reserve(group) for place, group in self._before.items()}
+        self._done = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._short: MemoryGroup | None = None
+
+    def look(self) -> list[MemoryGroup]:
+        """Read the current limits."""
+        return cgroups.memory_groups(self._folders)
+
+    def spare(self) -> int:
+        """Bytes that can still be used before the shadows are dropped."""
+        return self._tightest()[0]
+
+    def _tightest(self) -> tuple[int, MemoryGroup]:
+        spare = ((g.headroom - self._reserve.get(g.place, 0), g) for g in self.look())
+        return min(spare, key=lambda pair: pair[0])
+
+    def start(self, drop: Callable[[], None]) -> None:
+        """Start watching.
+
+        :param drop: called once, when usage nears a limit.
+        """
+        self._thread = threading.Thread(target=self._watch, args=(drop,), name="memory watch", daemon=True)
+        self._thread.start()
+
+    def _watch(self, drop: Callable[[], None]) -> None:
+        while True:
+            spare, tightest = self._tightest()
+            if spare < 0:
+                self._short = tightest
+                drop()
+                _hurry()
+                return
+            if self._done.wait(wait_seconds(spare)):
+                return
+
+    def close(self) -> None:
+        self._done.set()
+        if self._thread is not None:
+            self._thread.join()
+
+    def cause(self, error: Exception) -> CwError | None:
+        """Whether memory was the cause of an error in reading the shadows."""
+        if killed := killed_since(self._before.values(), self.look()):
+            return ShadowKilledForMemoryError(evidence=[*killed, str(error)])
+        if self._short is not None:
+            return MemoryShortError(evidence=[str(self._short)])
+        return None
+
+
+def _hurry() -> None:
+    """Give all threads of this take the priority of its first one. One that waits for a CPU in the middle of
+    a read holds the memory of a dead shadow (fs/proc/base.c, mem_rw), which the job needs now."""
+    usual = os.getpriority(os.PRIO_PROCESS, os.getpid())
+    for name in os.listdir("/proc/self/task"):
+        with suppress(OSError):  # it has exited
+            os.sched_setscheduler(int(name), os.SCHED_OTHER, os.sched_param(0))
+            os.setpriority(os.PRIO_PROCESS, int(name), usual)
+
+
+def killed_since(before: Iterable[MemoryGroup], after: Sequence[MemoryGroup]) -> list[str]:
+    """The groups in which the kernel has killed a process meanwhile, as evidence."""
+    kills = {group.place: group.oom_kills for group in before}
+    return [
+        f"{group}, {group.oom_kills - kills[group.place]} killed"
+        for group in after
+        if group.oom_kills > kills.get(group.place, group.oom_kills)
+    ]

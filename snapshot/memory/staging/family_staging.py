@@ -1,0 +1,139 @@
+"""Restoring a snapshot's families by adoption.
+
+Left to criu, a family's pages are written to a tmpfs, read into the parent, and read again and compared one
+by one in every child. Staged, they are written once. criu still restores what can't be adopted.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.kernel.vm_io import Piece
+from cw_snapshot.snapshot.memory import family_images
+from cw_snapshot.snapshot.memory.family_images import FOLDER, PE_PARENT, run_of
+from cw_snapshot.snapshot.memory.ranges import Ranges
+from cw_snapshot.snapshot.memory.staging import mappings
+from cw_snapshot.snapshot.memory.staging.page_staging import Staging
+from cw_snapshot.snapshot.memory.staging.remap_plan import forked_by
+
+LEAST_BYTES = 16 << 20
+"""criu restores smaller families in less time than it takes to set up a staging."""
+
+
+def is_worth_staging(stream: str, size: int) -> bool:
+    return stream.startswith(f"{FOLDER}/pages-") and size >= LEAST_BYTES
+
+
+class _Member(NamedTuple):
+    adopted: Ranges
+    left: Ranges
+    """Its pages of the family that are left to criu."""
+    head: Any
+    own: list[Any]
+    """With `head`, its pagemap without the family."""
+
+
+class StagedFamily:
+    """One family of the images in `folder`, and the PageSink of its `stream`.
+
+    :param to_file: writes to the family's pages image.
+    """
+
+    def __init__(self, folder: Path, stream: str, to_file: Callable[[Sequence[Piece]], None]) -> None:
+        self._folder = folder
+        self._to_file = to_file
+        self._owner = 0
+        """Its name in the staging, which is no process's pid."""
+        self._addresses = Ranges()
+        self._members: dict[int, _Member] = {}
+        self.staging: Staging | None = None
+        """Without one, everything is left to criu."""
+        reachable, spans = forked_by(images.tasks(folder)), []
+        for pid, mm in images.memory_maps(folder).items():
+            if not (path := folder / FOLDER / f"pagemap-{pid}.img").exists():
+                continue
+            root = images.head(path, "pagemap", "pagemap_head").pages_id
+            if stream != f"{FOLDER}/pages-{root}.img":
+                continue
+            if not self._members:
+                self._owner = -root
+                self._addresses = Ranges.of(
+                    [run_of(entry) for entry in images.pagemap(folder / FOLDER, pid)[1:]]
+                )
+            head, *entries = images.pagemap(folder, pid)
+            shared = Ranges.of([run_of(entry) for entry in entries if entry.flags & PE_PARENT])
+            own = [entry for entry in entries if not entry.flags & PE_PARENT]
+            vmas = mappings.plain(mm, own) if pid in reachable else []
+            vmas = [v for v, size in zip(vmas, shared.bytes_in(*mappings.bounds(vmas)), strict=True) if size]
+            mapped = Ranges.between(*mappings.bounds(vmas))
+            self._members[pid] = _Member(shared & mapped, shared - mapped, head, own)
+            spans += vmas
+        self.windows = self._lay_out(spans)
+        self._staged = self._index(Ranges.union([m.adopted for m in self._members.values()]))
+        self._filed = self._index(Ranges.union([m.left for m in self._members.values()]))
+
+    def _lay_out(self, vmas: list[Any]) -> list[mappings.Window]:
+        """No huge pages: a single shared page would keep one alive beside every member's own pages."""
+        spans, claimed = [], Ranges()
+        for flags in sorted({vma.flags for vma in vmas}):
+            mapped = Ranges.between(*mappings.bounds([vma for vma in vmas if vma.flags == flags]))
+            spans += [(start, end, flags, 0) for start, end in mapped - claimed]
+            claimed |= mapped
+        return mappings.around(self._owner, spans)
+
+    def _index(self, wanted: Ranges) -> _Index:
+        """Find pages in the stream, which has all of the family's in ascending order."""
+        if wanted - self._addresses:
+            raise images.ImageDamagedError(path=self._folder / FOLDER, why="it lacks pages of a member")
+        offsets = self._addresses.bytes_in(np.zeros_like(wanted.starts), wanted.starts)
+        return _Index(
+            offsets.tolist(), (offsets + wanted.ends - wanted.starts).tolist(), wanted.starts.tolist()
+        )
+
+    def write(self, pieces: Sequence[Piece]) -> None:
+        if self.staging is None:
+            self._to_file(pieces)
+            return
+        if filed := [(offset, data) for offset, _, data in self._filed.select(pieces)]:
+            self._to_file(filed)
+        staged = [(address, data) for _, address, data in self._staged.select(pieces)]
+        self.staging.write(self._owner, staged)
+
+    def zero(self, start: int, nbytes: int) -> None:
+        """Windows and new files are zero already."""
+
+    def hand_out(self) -> None:
+        """After the last write, give the members their staged pages and take these out of their pagemaps."""
+        if self.staging is None:
+            return
+        written = Ranges.union([window.written.all() for window in self.windows])
+        for pid, (adopted, left, head, own) in self._members.items():
+            self.staging.share(pid, self._owner, [(start, end - start) for start, end in adopted & written])
+            entries = own + [
+                family_images.pagemap_entry(start, end - start, PE_PARENT) for start, end in left
+            ]
+            images.store(self._folder / f"pagemap-{pid}.img", [head, *sorted(entries, key=lambda e: e.vaddr)])
+
+
+@dataclass(frozen=True, slots=True)
+class _Index:
+    """Runs of pages: where each starts and ends in a stream, and its address."""
+
+    starts: list[int]
+    ends: list[int]
+    addresses: list[int]
+
+    def select(self, pieces: Sequence[Piece]) -> Iterator[tuple[int, int, memoryview]]:
+        """(offset, address, bytes) of the parts of `pieces` that lie in the runs."""
+        for offset, data in pieces:
+            for run in range(bisect_right(self.ends, offset), bisect_left(self.starts, offset + len(data))):
+                first = max(offset, self.starts[run])
+                part = memoryview(data)[first - offset : self.ends[run] - offset]
+                yield first, self.addresses[run] + first - self.starts[run], part

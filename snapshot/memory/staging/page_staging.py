@@ -1,0 +1,255 @@
+"""Pages that arrive before their processes are complete (docs/internals/remapping.md).
+
+    until seal()   pages of plain anonymous mappings go into criu's windows, to be adopted
+    until hold()   criu forks, so nothing can be written
+    until fill()   pages of anonymous mappings go straight into the held processes
+
+All other pages are kept in our memory, and fill() pours them.
+"""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, STORED_PAGE
+from cw_snapshot.snapshot.kernel.vm_io import Piece, ProcessMemory, UnwritableError
+from cw_snapshot.snapshot.memory.pages import Layout, ProcessSink, private_ranges
+from cw_snapshot.snapshot.memory.ranges import Growing, Ranges
+from cw_snapshot.snapshot.memory.staging import mappings, remap_plan
+from cw_snapshot.snapshot.memory.staging.mappings import Window
+from cw_snapshot.snapshot.memory.staging.page_buffer import BLOCK, KeptPages
+from cw_snapshot.snapshot.memory.staging.remap_table import AdoptionFailedError, Step, StepTable
+
+_Target = Window | ProcessSink | None
+"""None means that a page is kept."""
+
+
+@dataclass(slots=True)
+class _Process:
+    edges: list[int] = field(default_factory=list)
+    targets: list[_Target] = field(default_factory=lambda: [None])
+    """Where pages go that lie before, between and after the edges."""
+    pages: KeptPages = field(default_factory=KeptPages)
+    kept: Growing = field(default_factory=Growing)
+    adopted: Ranges = field(default_factory=Ranges)
+    direct: Growing = field(default_factory=Growing)
+
+    def route(self, spans: Sequence[tuple[int, int, _Target]]) -> None:
+        self.edges, self.targets = [], [None]
+        for start, end, target in sorted(spans, key=lambda span: span[0]):
+            self.edges += start, end
+            self.targets += target, None
+
+    def split(self, pieces: Sequence[Piece]) -> dict[_Target, list[Piece]]:
+        parts: dict[_Target, list[Piece]] = defaultdict(list)
+        for start, data in pieces:
+            left = memoryview(data)
+            while left:
+                index = bisect_right(self.edges, start)
+                size = self.edges[index] - start if index < len(self.edges) else len(left)
+                parts[self.targets[index]].append((start, left[:size]))
+                start, left = start + size, left[size:]
+        return parts
+
+
+class Staging:
+    """The pages of one tree, by pid in its namespace.
+
+    :param wanted: the windows that `criu` is to make.
+    """
+
+    def __init__(self, wanted: list[Window], criu: Criu) -> None:
+        self.obstacle = mappings.obstacle(criu)
+        """Why pages that could be adopted are poured; empty if they are not."""
+        self.adopted_bytes = 0
+        self.poured_bytes = 0
+        self._windows = [] if self.obstacle else wanted
+        self._processes: dict[int, _Process] = defaultdict(_Process)
+        self._lock = threading.RLock()
+        self._copied = threading.Condition()
+        self._writers = 0
+        self._sealed = self._closed = False
+        self._sinks: Mapping[int, ProcessSink] = {}
+        self._files = ExitStack()
+        self.table = StepTable()
+        self._files.callback(self.table.close)
+        for w in self._windows:
+            self.table.add(Step.WINDOW, 0, w.start, 0, w.end - w.start, w.flags | w.advice << 32)
+        self.table.publish()
+
+    def attach(self, criu: int) -> None:
+        """Use the windows that the criu with this pid has made from :attr:`table`."""
+        self._into = ProcessMemory(criu, writable=True)
+        self._files.callback(self._into.close)
+        self._from = ProcessMemory(criu)
+        self._files.callback(self._from.close)
+        wanted, self._windows = self._windows, []
+        for index, window in enumerate(wanted):
+            if address := self.table.target(index):
+                window.shift = address - window.start
+                self._windows.append(window)
+            else:
+                self.obstacle = f"criu could not map {window.end - window.start} bytes, or can't use clone3"
+        for pid in {window.owner for window in self._windows}:
+            self._processes[pid].route(
+                [(*span, w) for w in self._windows if w.owner == pid for span in w.claimed]
+            )
+
+    def write(self, ns_pid: int, pieces: Sequence[Piece]) -> None:
+        """Stage whole pages, at any time before :meth:`fill`. Thread-safe; a later write of a page wins.
+
+        :raises AdoptionFailedError: criu has died, or the restore is over.
+        """
+        with self._lock:
+            self._refuse_if_closed()
+            process = self._processes[ns_pid]
+            copies = [self._note(ns_pid, target, part) for target, part in process.split(pieces).items()]
+            with self._copied:
+                self._writers += 1
+        try:
+            for copy in copies:
+                copy()
+        except UnwritableError as failed:
+            raise AdoptionFailedError(why=f"criu's memory: {failed.error.strerror}") from failed
+        finally:
+            with self._copied:
+                self._writers -= 1
+                self._copied.notify_all()
+
+    def _refuse_if_closed(self) -> None:
+        if self._closed:
+            raise AdoptionFailedError(why="the restore has ended")
+
+    def _note(self, pid: int, target: _Target, pieces: list[Piece]) -> Callable[[], None]:
+        """Record where the pieces go. Returns the copying, which needs no lock."""
+        process, ranges = self._processes[pid], Ranges.of([(start, len(data)) for start, data in pieces])
+        self._unshare(pid, ranges)
+        if target is None:
+            process.kept.add(ranges)
+            return lambda: process.pages.write(pieces)
+        if isinstance(target, ProcessSink):
+            process.direct.add(ranges)
+            return lambda: target.write(pieces)
+        for borrower, lent in list(target.lent.items()):  # copy on write
+            for before in self._read(target, lent & ranges):
+                self.write(borrower, before)
+        # A repository leaves out the zero parts of a larger page.
+        target.written.add(ranges if PAGE_SIZE == STORED_PAGE else ranges.widened(PAGE_SIZE))
+        return lambda: self._into.write([(start + target.shift, data) for start, data in pieces])
+
+    def _unshare(self, pid: int, ranges: Ranges) -> None:
+        for window in self._windows:
+            if pid in window.lent:
+                window.lent[pid] -= ranges
+
+    def _read(self, window: Window, ranges: Ranges) -> Iterator[list[Piece]]:
+        batch: list[Piece] = []
+        size = 0
+        for start, end in ranges.cut(BLOCK):
+            data = memoryview(bytearray(end - start))
+            try:
+                self._from.read_into(start + window.shift, data)
+            except OSError as error:
+                raise AdoptionFailedError(why=f"criu's memory: {error.strerror}") from error
+            batch.append((start, data))
+            if (size := size + len(data)) >= BLOCK:
+                yield batch
+                batch, size = [], 0
+        if batch:
+            yield batch
+
+    def _sources(self, pid: int) -> dict[Window, Ranges]:
+        """The current pages of a process that are in criu."""
+        found = {w: w.lent[pid] for w in self._windows if pid in w.lent}
+        borrowed = Ranges.union(list(found.values()))
+        found |= {w: w.written.all() - borrowed for w in self._windows if w.owner == pid}
+        return {window: ranges for window, ranges in found.items() if ranges}
+
+    def share(self, ns_pid: int, parent: int, runs: Runs) -> None:
+        """Give a process some of its parent's pages, as written so far. Adopted ones come back shared."""
+        with self._lock:
+            self._refuse_if_closed()
+            assert not self._sealed, "share() comes before skeleton()"
+            child, left = self._processes[ns_pid], Ranges.of(runs)
+            self._unshare(ns_pid, left)
+            for window, pages in self._sources(parent).items():
+                if common := pages & left:
+                    window.lent[ns_pid] = window.lent.get(ns_pid, Ranges()) | common
+                    child.kept = Growing(child.kept.all() - common)
+                    left -= common
+            self.write(ns_pid, self._processes[parent].pages.pieces(left))
+
+    @contextmanager
+    def _alone(self) -> Iterator[None]:
+        """Keep new writers out, and wait for those that are copying."""
+        with self._lock:
+            with self._copied:
+                self._copied.wait_for(lambda: not self._writers)
+            yield
+
+    def seal(self, folder: Path, layouts: Mapping[int, Layout]) -> None:
+        """Right before criu's request, arrange for the processes of the final images to adopt their pages."""
+        with self._alone():
+            self._sealed = True
+            for process in self._processes.values():
+                process.route([])
+            sources = {pid: self._sources(pid) for pid in layouts}
+            adopted = {}
+            if self._windows:
+                adopted = remap_plan.arrange(folder, self.table, self._into.pid, layouts, sources)
+            for pid, (mappings, _) in layouts.items():
+                process, mapped = self._processes[pid], adopted.get(pid, Ranges())
+                process.adopted = Ranges.union(list(sources[pid].values())) & mapped
+                others = private_ranges(mappings) - mapped
+                for window, pages in sources[pid].items():
+                    for pieces in self._read(window, pages & others):
+                        self.write(pid, pieces)
+            self._windows = []
+
+    def hold(self, sinks: Mapping[int, ProcessSink]) -> None:
+        """criu holds the restored processes.
+
+        :raises AdoptionFailedError: one lacks its pages.
+        """
+        self.table.check(complete=True)
+        with self._lock:
+            self._sinks = sinks
+            for pid, sink in sinks.items():
+                # Not over a file: if such a page turned out to be unwanted, we could not undo it.
+                anonymous = private_ranges([vma for vma in sink.mappings if vma.anonymous])
+                self._processes[pid].route([(start, end, sink) for start, end in anonymous])
+
+    def fill(self, runs: Mapping[int, Runs] | None) -> None:
+        """After the last write, pour what was kept.
+
+        :param runs: by pid, the pages that the processes have in the end; all others read as if they had
+            never been staged. None wants every staged page that lies in a private mapping.
+        """
+        for pid, sink in self._sinks.items():
+            process = self._processes[pid]
+            wanted = private_ranges(sink.mappings) if runs is None else Ranges.of(runs.get(pid, []))
+            direct = process.direct.all()
+            poured = (process.kept.all() | direct) & wanted
+            for pieces in process.pages.drain(poured - direct):
+                sink.write(pieces)
+            if stale := (process.adopted | direct) - wanted:
+                zeros = memoryview(bytearray(BLOCK))
+                sink.write([(start, zeros[: end - start]) for start, end in stale.cut(BLOCK)])
+            self.poured_bytes += poured.bytes
+            self.adopted_bytes += ((process.adopted & wanted) - poured).bytes
+        self.close()
+
+    def close(self) -> None:
+        """Free everything; later writes fail. Idempotent."""
+        with self._alone():
+            self._closed = True
+            self._processes.clear()
+            self._files.close()

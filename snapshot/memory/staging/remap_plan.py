@@ -1,0 +1,153 @@
+"""Deciding which mappings of the final skeleton are cut from which window, and marking them in the images.
+
+docs/internals/remapping.md lists the behaviour of criu that this relies on.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.memory.pages import Layout
+from cw_snapshot.snapshot.memory.ranges import Ranges
+from cw_snapshot.snapshot.memory.staging.mappings import Window, adoptable, advice_of, bounds
+from cw_snapshot.snapshot.memory.staging.remap_table import Step, StepTable, huge_page_bytes
+
+Sources = Mapping[Window, Ranges]
+"""Where the pages of one process are; each page is in one window only."""
+
+_SHARED_WEIGHT = 8
+"""Copying a process's own page costs time once; copying a shared one costs memory for good."""
+_KERNEL_SPACE = 1 << 63
+
+
+def arrange(
+    folder: Path, table: StepTable, criu: int, layouts: Mapping[int, Layout], sources: Mapping[int, Sources]
+) -> dict[int, Ranges]:
+    """Publish the steps and edit the mm images, which only criu may read afterwards.
+
+    :param criu: its pid.
+    :returns: by pid, the mappings that will have their pages from `sources`, and no others.
+    """
+    parents = forked_by(images.tasks(folder))
+    areas = _premap_areas(criu, layouts)
+    adopted = {}
+    needs: dict[int, set[Window]] = defaultdict(set)
+    moves: Counter[int] = Counter()
+    for pid, mm in images.memory_maps(folder).items():
+        if pid not in parents or pid not in areas or not sources[pid]:
+            continue
+        if chosen := _choose(pid, adoptable(folder, pid, mm), sources[pid]):
+            rseq = Ranges.of([(kept.start, kept.size) for kept in layouts[pid][1]])
+            adopted[pid] = _complete(table, pid, chosen, sources[pid], rseq)
+            _mark(table, pid, mm, {vma.start: window for vma, window in chosen})
+            images.store(folder / f"mm-{pid}.img", [mm])
+            needs[pid], moves[pid] = set(sources[pid]), len(chosen)
+    children = Counter(parents.values())
+    for pid, parent in reversed(parents.items()):
+        needs[parent] |= needs[pid]
+        start, size = areas[pid] if moves[pid] else (0, 0)
+        table.add(Step.TASK, pid, parent, start, size, 1 + moves[pid] + children[pid])  # 1: its own fork
+        for window in needs[pid]:
+            table.add(Step.PASS, pid, window.start + window.shift, 0, window.end - window.start)
+    table.publish()
+    return adopted
+
+
+def forked_by(tasks: Sequence[images.ImagedTask]) -> dict[int, int]:
+    """The parent of each task that descends from criu without a detour, parents first. A helper forks those
+    children of the root that are in somebody else's session (criu/pstree.c, prepare_pstree_ids)."""
+    root, *others = tasks
+    parents = {root.ns_pid: 0}
+    for task in others:
+        if task.parent in parents and (task.parent != root.ns_pid or task.sid in (root.sid, task.ns_pid)):
+            parents[task.ns_pid] = task.parent
+    return parents
+
+
+def _premap_areas(criu: int, layouts: Mapping[int, Layout]) -> dict[int, tuple[int, int]]:
+    """(start, bytes) for each process that fits, far from the mappings of criu and of all processes."""
+    spans = [(v.start, v.end) for vmas, _ in layouts.values() for v in vmas]
+    spans += [(m.start, m.end) for m in procfs.mappings(criu)]
+    used = Ranges.of([(0, 1), *((start, end - start) for start, end in spans if end < _KERNEL_SPACE)])
+    widest = int(np.argmax(used.starts[1:] - used.ends[:-1]))
+    low, high = int(used.ends[widest]), int(used.starts[widest + 1])
+    at, limit = low + (high - low) // 4 & -huge_page_bytes(), high - (high - low) // 4
+    areas = {}
+    for pid, (vmas, _) in layouts.items():
+        size = 2 * sum(v.end - v.start for v in vmas)  # no pad is larger than its mapping
+        if at + size <= limit:
+            areas[pid] = at, size
+            at += size
+    return areas
+
+
+def _choose(pid: int, vmas: list[Any], sources: Sources) -> list[tuple[Any, Window]]:
+    """Pair each mapping with the window that saves the most copying, if it fits into one."""
+    starts, ends = bounds(vmas)
+    flags, advice = np.array([v.flags for v in vmas]), np.array([advice_of(v) for v in vmas])
+    windows = list(sources)
+    worth = np.zeros((len(windows), len(vmas)), np.int64)
+    for row, window in zip(worth, windows, strict=True):
+        fits = (window.start <= starts) & (ends <= window.end) & (flags == window.flags)
+        if window.advice:  # criu can add advice, but nobody can take it back
+            fits &= advice == window.advice
+        row[:] = (
+            fits * sources[window].bytes_in(starts, ends) * (1 if window.owner == pid else _SHARED_WEIGHT)
+        )
+    best = worth.argmax(axis=0)
+    return [(vmas[index], windows[best[index]]) for index in np.flatnonzero(worth.any(axis=0))]
+
+
+def _complete(
+    table: StepTable, pid: int, chosen: list[tuple[Any, Window]], sources: Sources, rseq: Ranges
+) -> Ranges:
+    """Add the steps that give the chosen mappings exactly the process's pages. Returns the mappings."""
+    done = []
+    for window, own in sources.items():
+        mapped = Ranges.between(*bounds([vma for vma, home in chosen if home is window]))
+        table.add_each(Step.DROP, pid, (window.written.all() & mapped) - own, 0, window.shift)
+        for other, pages in sources.items():
+            if other is not window:
+                table.add_each(Step.COPY, pid, pages & mapped, other.shift, window.shift)
+        # The kernel would follow an outdated rseq_cs pointer as soon as criu registers the area.
+        table.add_each(Step.ZERO, pid, rseq & mapped, 0, window.shift)
+        done.append(mapped)
+    return Ranges.union(done)
+
+
+def _mark(table: StepTable, pid: int, mm: Any, homes: Mapping[int, Window]) -> None:
+    """Make criu premap the mappings that start at `homes`, by calls that our library recognises."""
+    entries = []
+    for vma in mm.vmas:
+        if (window := homes.get(vma.start)) is None:
+            entries.append(vma)
+            continue
+        size = vma.end - vma.start
+        pad = huge_page_bytes() if size >= huge_page_bytes() else 0
+        if pad:
+            entries += _marked(vma, pad, 0, table.add(Step.PAD, pid, vma.start, 0, pad))
+        entries += _marked(
+            vma, size, vma.madv, table.add(Step.MOVE, pid, vma.start + window.shift, 0, size, pad)
+        )
+    before = len(mm.vmas)
+    mm.vmas.extend(entries)
+    del mm.vmas[:before]
+
+
+def _marked(vma: Any, size: int, madv: int, step: int) -> list[Any]:
+    """criu premaps a MAP_GROWSDOWN entry that touches the one before, here an empty one (criu/mem.c,
+    vma_force_premap). Without MAP_ANONYMOUS and with an id of its own, it matches no entry of the parent
+    (check_cow_vmas), and mmap fails unless our library answers."""
+    entry, flags = type(vma), images.MAP_PRIVATE | images.MAP_GROWSDOWN
+    both = {"start": vma.start, "pgoff": step, "shmid": step, "prot": vma.prot, "fd": -1}
+    return [
+        entry(end=vma.start, flags=0, status=0, **both),
+        entry(end=vma.start + size, flags=flags, status=vma.status, madv=madv, **both),
+    ]

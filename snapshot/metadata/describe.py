@@ -1,0 +1,241 @@
+"""What a snapshot says about its tree: the metadata in the manifest, for `show` and for restore."""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+import os
+import struct
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.files import locked_files
+from cw_snapshot.snapshot.files.access import access_modes
+from cw_snapshot.snapshot.files.records import FileRecord, directories
+from cw_snapshot.snapshot.files.take.required_paths import Place
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.kernel_files import cgroup_files, open_files
+from cw_snapshot.snapshot.memory.families import Family
+from cw_snapshot.snapshot.metadata import platform_info, privileges
+from cw_snapshot.snapshot.output import log_pipe
+
+SCHEMA = "cw-snapshot/tree/1"
+CONTAINER_SCHEMA = "cw-snapshot/tree/2"
+"""The same with `container`. Releases that would restore such a tree on the host don't know it."""
+BEGAN = "CW_JOB_BEGAN"
+"""Environment variable of a restored job's cw-init. It holds :attr:`RootFacts.began`, which /proc no longer
+shows."""
+
+_TCP_STATES = {1: "established", 7: "closed", 10: "listening"}
+"""include/net/tcp_states.h."""
+
+
+def process(member: Member) -> dict[str, Any]:
+    """Facts about a living process that are not in criu's images. Slow, so call it before the stop."""
+    base = Path(f"/proc/{member.pid}")
+    status = procfs.status(member.pid)
+    return {
+        "pid": member.ns_pid,
+        "comm": procfs.read_stat(member.pid).comm,
+        "cmdline": words(base / "cmdline"),
+        "environment": words(base / "environ"),
+        "uid": int(status["Uid"].split()[0]),
+        "threads": int(status["Threads"]),
+        "rss_bytes": int(status.get("VmRSS", "0 kB").split()[0]) * 1024,
+    }
+
+
+def imaged_process(folder: Path, task: images.ImagedTask) -> dict[str, Any]:
+    """Facts from criu's images about a process that started after we inspected the others."""
+    facts: dict[str, Any] = {"pid": task.ns_pid}
+    if images.has_memory(folder, task.ns_pid):
+        (core,) = images.load(folder / f"core-{task.ns_pid}.img", "core", "core_entry")
+        comm = core.tc.comm  # bytes if the kernel truncated the name inside a character
+        if isinstance(comm, bytes):
+            comm = comm.decode(errors="replace")
+        facts |= {"comm": comm, "uid": core.thread_core.creds.uid, "threads": len(task.threads)}
+    return facts
+
+
+def words(path: Path) -> list[str]:
+    """The NUL-separated words of a file in /proc; none if the process has exited."""
+    try:
+        return [w.decode(errors="replace") for w in path.read_bytes().split(b"\0") if w]
+    except OSError:
+        return []
+
+
+@dataclass(frozen=True, slots=True)
+class RootFacts:
+    """Facts about the root of a tree."""
+
+    shell_job: bool
+    """It leads no session: a plain `python train.py &`."""
+    stdio: dict[str, str]
+    """Link texts of its descriptors 0, 1 and 2."""
+    began: float
+    """When the job's first incarnation started, in seconds since 1970."""
+    uid: int
+    tmpdir: str
+    cgroups: cgroup_files.Groups = cgroup_files.Groups()  # noqa: RUF009 (frozen)
+    """In case it ends right after the pause."""
+    given: tuple[str, ...] = ()
+    """The standard streams that root has opened for it."""
+    log: log_pipe.LogPipe | None = None
+    """:attr:`stdio` has its path in place of its pipe."""
+
+
+def root_facts(root: Member) -> RootFacts:
+    stdio = {str(d.fd): d.target for d in procfs.descriptors(root.pid) if d.fd <= 2}
+    if log := log_pipe.of_root(root.pid):
+        stdio = {fd: log.path if target == log.pipe else target for fd, target in stdio.items()}
+    stat = procfs.read_stat(root.pid)
+    since_boot = stat.starttime / os.sysconf("SC_CLK_TCK")
+    began = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + since_boot
+    began -= 0.02  # file times lag the clock by up to a tick (time(7))
+    with suppress(ValueError):
+        began = min(began, int(_variable(stat.ppid, BEGAN)))
+    uid = int(procfs.status(root.pid)["Uid"].split()[0])
+    tmpdir = _variable(root.pid, "TMPDIR") or "/tmp"
+    given = access_modes.given_streams(
+        stdio, _init_line(stat.ppid), _variable(stat.ppid, access_modes.GIVEN_VARIABLE)
+    )
+    cgroups = cgroup_files.of_processes([root.pid])
+    return RootFacts(stat.session != root.pid, stdio, began, uid, tmpdir, cgroups, tuple(given), log)
+
+
+def init_variables(metadata: Mapping[str, Any], given: Iterable[str]) -> dict[str, str]:
+    """What a restored job's cw-init keeps for :func:`root_facts`."""
+    return {BEGAN: str(metadata.get("began", "")), access_modes.GIVEN_VARIABLE: json.dumps(sorted(given))}
+
+
+def _init_line(pid: int) -> list[str] | None:
+    """The command line of a cw-init; None for another process."""
+    line = words(procfs.PROC / str(pid) / "cmdline")
+    with suppress(procfs.ProcessGoneError):
+        if line and Path(line[0]).name == "cw-init" and procfs.status(pid)["Uid"].split()[0] == "0":
+            return line
+    return None
+
+
+def _variable(pid: int, name: str) -> str:
+    pairs = (word.partition("=") for word in words(procfs.PROC / str(pid) / "environ"))
+    return next((value for key, _, value in pairs if key == name), "")
+
+
+def metadata(
+    folder: Path,
+    tree: Tree,
+    criu: Criu,
+    processes: Sequence[Mapping[str, Any]],
+    files: Sequence[FileRecord],
+    places: Iterable[Place],
+    root: RootFacts,
+    families: Sequence[Family],
+) -> dict[str, Any]:
+    """The metadata of a tree's manifest.
+
+    :param folder: criu's images.
+    :param processes: what :func:`process` found, for members that are still in the tree.
+    :param families: members' pages that are stored with their family.
+    """
+    tasks = {t.ns_pid: t for t in images.tasks(folder)}
+    known = {p["pid"]: p for p in processes}
+    shared = {
+        member: len(addresses) * procfs.PAGE_SIZE
+        for family in families
+        for member, addresses in family.members.items()
+    }
+    return {
+        "schema": SCHEMA,
+        "platform": platform_info.facts(criu),
+        "root": tree.root.ns_pid,
+        "uids": privileges.imaged_uids(folder),
+        "began": max(0, int(root.began)),
+        "shell_job": root.shell_job,
+        "stopped_before": [m.ns_pid for m in tree.members if m.pid in tree.stopped_before],
+        "processes": [
+            {
+                **(known.get(m.ns_pid) or imaged_process(folder, tasks[m.ns_pid])),
+                "parent": tasks[m.ns_pid].parent,
+                "zombie": m.zombie,
+                "family_bytes": shared.get(m.ns_pid, 0),
+            }
+            for m in tree.members
+        ],
+        "files": [f.to_json() for f in files],
+        locked_files.KEY: locked_files.imaged(folder, files),
+        "directories": directories(folder),
+        "places": [p.to_json() for p in places],
+        "sockets": sockets(folder),
+        "stdio": dict(root.stdio),
+        access_modes.GIVEN: list(root.given),
+        access_modes.KEY: access_modes.of_others(folder),
+        **open_files.to_metadata(open_files.of_images(folder, root.cgroups, [m.pid for m in tree.living])),
+    }
+
+
+def sockets(folder: Path) -> list[dict[str, Any]]:
+    """The tree's sockets as text."""
+    found: list[dict[str, Any]] = []
+    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
+        if entry.HasField("isk"):
+            isk = entry.isk
+            found.append(
+                {
+                    "kind": {6: "tcp", 17: "udp"}.get(isk.proto, f"ip proto {isk.proto}"),
+                    "state": _TCP_STATES.get(isk.state, str(isk.state)) if isk.proto == 6 else "",
+                    "local": f"{_address(isk.src_addr)}:{isk.src_port}",
+                    "remote": f"{_address(isk.dst_addr)}:{isk.dst_port}" if isk.dst_port else "",
+                }
+            )
+        elif entry.HasField("usk"):
+            name = bytes(entry.usk.name).rstrip(b"\0").replace(b"\0", b"@").decode(errors="replace")
+            found.append({"kind": "unix", "state": "", "local": name, "remote": ""})
+    return found
+
+
+def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
+    """TCP and UDP sockets of a running tree, in the form of :func:`sockets`
+    (Documentation/networking/proc_net_tcp.rst).
+
+    :param links: the link texts of its descriptors.
+    """
+    found = []
+    for name in ("tcp", "tcp6", "udp", "udp6"):
+        with suppress(FileNotFoundError):  # no IPv6
+            for row in map(str.split, (procfs.PROC / f"{pid}/net/{name}").read_text().splitlines()[1:]):
+                if f"socket:[{row[9]}]" in links:
+                    kind, state, remote = name[:3], int(row[3], 16), _endpoint(row[2])
+                    found.append(
+                        {
+                            "kind": kind,
+                            "state": _TCP_STATES.get(state, str(state)) if kind == "tcp" else "",
+                            "local": _endpoint(row[1]),
+                            "remote": "" if remote.endswith(":0") else remote,
+                        }
+                    )
+    return found
+
+
+def _endpoint(text: str) -> str:
+    digits, port = text.split(":")
+    return f"{_address([int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)])}:{int(port, 16)}"
+
+
+def _address(words: Sequence[int]) -> str:
+    """CRIU stores an address as 32-bit words whose bytes are in network order."""
+    raw = struct.pack(f"={len(words)}I", *words)
+    try:
+        address = ipaddress.ip_address(raw)
+    except ValueError:
+        return "?"
+    mapped = getattr(address, "ipv4_mapped", None)
+    return str(mapped or address)

@@ -1,0 +1,182 @@
+"""What a snapshot assumes of the machine: kernel, CPU, criu, container, privileges."""
+
+from __future__ import annotations
+
+import os
+import platform
+from collections.abc import Iterator, Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.containers import namespaces
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import architecture, procfs
+
+CAP_SYS_TIME = 25
+"""linux/capability.h"""
+
+_INSTRUCTION_PREFIXES = (
+    "3dnow",
+    "abm",
+    "adx",
+    "aes",
+    "amx",
+    "apx",
+    "avx",
+    "bmi",
+    "cldemote",
+    "clflush",
+    "clwb",
+    "clzero",
+    "cx16",
+    "enqcmd",
+    "erms",
+    "f16c",
+    "fma",
+    "fsgsbase",
+    "fsrm",
+    "gfni",
+    "movbe",
+    "movdir",
+    "ospke",
+    "pclmulqdq",
+    "pku",
+    "pni",
+    "popcnt",
+    "rdpid",
+    "rdrand",
+    "rdseed",
+    "rtm",
+    "serialize",
+    "sha",
+    "sse",
+    "ssse",
+    "tbm",
+    "vaes",
+    "vpclmulqdq",
+    "waitpkg",
+    "xop",
+    "xsave",
+)
+"""Flags of /proc/cpuinfo that a program may use to select code paths (arch/x86 cpufeatures.h); the others
+describe the kernel, bugs and virtualisation."""
+
+
+@cache
+def cpu_instructions() -> frozenset[str]:
+    return instructions_in(Path("/proc/cpuinfo").read_text())
+
+
+def instructions_in(cpuinfo: str) -> frozenset[str]:
+    for line in cpuinfo.splitlines():
+        if line.startswith("Features"):  # aarch64 lists only what programs see (elf_hwcaps.rst)
+            return frozenset(line.partition(":")[2].split()) - {"evtstrm", "ssbs"}  # a timer, a mitigation
+        if line.startswith("flags"):
+            flags = line.partition(":")[2].split()
+            return frozenset(f for f in flags if f.startswith(_INSTRUCTION_PREFIXES))
+    return frozenset()
+
+
+def facts(criu: Criu) -> dict[str, Any]:
+    """What goes into a snapshot about the machine it was made on."""
+    return {
+        "node": platform.node(),
+        "kernel": os.uname().release,
+        "machine": platform.machine(),
+        "instructions": sorted(cpu_instructions()),
+        "criu": criu.version_text,
+        **({"container": namespaces.root_identity()} if namespaces.inside() else {}),
+        **(
+            {"page_size": str(procfs.PAGE_SIZE), "sve_bits": str(architecture.sve_bits())}
+            if architecture.ARM
+            else {}
+        ),
+    }
+
+
+def page_size(then: Mapping[str, Any]) -> str:
+    """The page size in :func:`facts`, in bytes. x86_64 has only one and does not record it."""
+    return str(then.get("page_size", 4096))
+
+
+def about_seccomp() -> Iterator[Finding]:
+    """A tracer that has a seccomp filter, even one that allows everything, may not suspend the filters of
+    others (kernel/ptrace.c, check_ptrace_options). criu and the shadow maker do that, and inherit ours."""
+    mode = procfs.status(os.getpid()).get("Seccomp", "0")
+    if mode != "0":
+        yield Finding(
+            "seccomp",
+            Severity.REFUSAL,
+            "cw-snapshot runs under a seccomp filter, so the kernel won't let it take jobs",
+            f"/proc/{os.getpid()}/status Seccomp: {mode}",
+            "run it without one (Docker, podman: --security-opt seccomp=unconfined; Kubernetes: "
+            "seccompProfile Unconfined; systemd: no SystemCallFilter= or setting that implies a filter)",
+        )
+
+
+def _about_clocks() -> Iterator[Finding]:
+    """criu restores into a new time namespace, whose offsets need CAP_SYS_TIME (time_namespaces(7))."""
+    status = procfs.status(os.getpid())
+    of_criu = int(status["CapBnd"], 16) | int(status["CapInh"], 16)  # after root's execve: capabilities(7)
+    if Path("/proc/self/ns/time").exists() and not of_criu >> CAP_SYS_TIME & 1:
+        yield Finding(
+            "cap-sys-time",
+            Severity.REFUSAL,
+            "CAP_SYS_TIME is missing: a restore needs it to set the job's clocks",
+            f"/proc/{os.getpid()}/status CapBnd: {status['CapBnd']}",
+            "grant CAP_SYS_TIME (systemd: CapabilityBoundingSet=, containers: capabilities.add)",
+        )
+
+
+def _about_container(then: Mapping[str, Any]) -> Iterator[Finding]:
+    # Older snapshots don't say. A sandbox on this very root folder had no files of its own.
+    if then.get("container") not in (None, namespaces.root_identity()) and not namespaces.inside():
+        yield Finding(
+            "container",
+            Severity.REFUSAL,
+            "the job ran in a container; here it would get the host's files and none of its limits",
+            f"taken in {then.get('node', 'a container')}",
+            f"restore it inside a container of the same image, with {namespaces.NEEDS}",
+        )
+
+
+def _about_processor(then: Mapping[str, Any]) -> Iterator[Finding]:
+    def refusal(code: str, what: str, evidence: str = "") -> Finding:
+        return Finding(code, Severity.REFUSAL, what, evidence, "restore on a node of the same kind")
+
+    if then["machine"] != platform.machine():
+        yield refusal("machine", f"the snapshot was taken on {then['machine']}, this is {platform.machine()}")
+        return
+    if page_size(then) != str(procfs.PAGE_SIZE):
+        evidence = f"{page_size(then)} bytes at the take, {procfs.PAGE_SIZE} here"
+        yield refusal("page-size", "this kernel has another page size", evidence)
+    if missing := sorted(set(then["instructions"]) - cpu_instructions()):
+        what = "this processor lacks instructions that the job may use; it would die of SIGILL"
+        yield refusal("cpu-features", what, " ".join(missing))
+    elif then.get("sve_bits", "0") not in ("0", str(architecture.sve_bits())):
+        evidence = f"{then['sve_bits']} bits at the take, {architecture.sve_bits()} here"
+        yield refusal("cpu-features", "this processor's SVE vectors have another length", evidence)
+    elif "paca" in cpu_instructions() - set(then["instructions"]):
+        what = "this processor authenticates return addresses, and those on the job's stacks are unsigned"
+        yield refusal("cpu-features", what, "paca")
+
+
+def differences(then: Mapping[str, Any], criu: Criu) -> list[Finding]:
+    """Why a snapshot made on another machine can't, or may not, run here."""
+    found = [*_about_container(then), *_about_clocks(), *_about_processor(then)]
+    made_by = tuple(int(part) for part in then["criu"].split("."))
+    # criu reads the images of older releases, but silently misreads those of newer ones: 4.1 finds no page in
+    # the pagemaps of 4.2 (images/pagemap.proto, nr_pages) and forgets guards.
+    if made_by[:2] > criu.version[:2]:
+        found.append(
+            Finding(
+                "criu-older",
+                Severity.REFUSAL,
+                "the snapshot was made by a newer criu, whose images this one can't read",
+                f"made by criu {then['criu']}, this is {criu.version_text}",
+                f"install criu {'.'.join(map(str, made_by[:2]))} or newer",
+            )
+        )
+    return found

@@ -1,0 +1,111 @@
+"""What a snapshot asks for beyond the rights of its job's owner: other uids, capabilities, setuid files.
+
+These checks make the owner that `restore --plan` shows mean something. They are not a sandbox: criu parses
+the images as root, and opens every file that they name (docs/reference/security.md). Root may become any
+user, so a root-owned job needs no consent for other uids.
+"""
+
+from __future__ import annotations
+
+import pwd
+import stat
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.findings import Finding, Severity
+
+_HARMLESS = 1 << 10 | 1 << 14 | 1 << 23
+"""CAP_NET_BIND_SERVICE, CAP_IPC_LOCK and CAP_SYS_NICE (linux/capability.h), which clusters give to jobs."""
+
+
+class NotTrustedError(CwError):
+    """The snapshot asks for more than a plain job of uid {owner} has; nothing was started.
+
+    Fix: if you trust everyone who can write to this repository, use `restore --trust` (setting `trust`).
+    """
+
+    code = "not-trusted"
+    exit_code = ExitCode.REFUSED
+
+
+def owner_of(metadata: Mapping[str, Any], user: str | None) -> int:
+    """The uid of a job's recorded owner.
+
+    :param user: the user that `run` started it as, empty for root; None for a tree from `take --pid`.
+    """
+    if user is not None:
+        with suppress(KeyError, ValueError, TypeError):
+            return pwd.getpwnam(user).pw_uid if user else 0
+    return int(metadata["processes"][0].get("uid", 0))
+
+
+def uids_of(metadata: Mapping[str, Any]) -> list[int]:
+    """The uids of a tree's tasks. Older snapshots name only the real uids of processes."""
+    return sorted({*metadata.get("uids", ()), *(p["uid"] for p in metadata["processes"] if "uid" in p)})
+
+
+def imaged_uids(folder: Path) -> list[int]:
+    """The real, effective, saved and file system uids of all threads in criu's images."""
+    return sorted({uid for creds in _credentials(folder) for uid in _uids(creds)})
+
+
+def _credentials(folder: Path) -> Iterator[Any]:
+    for path in folder.glob("core-*.img"):
+        for core in images.load(path, "core", "core_entry"):
+            if core.HasField("thread_core"):  # a zombie has none
+                yield core.thread_core.creds
+
+
+def _uids(creds: Any) -> tuple[int, ...]:
+    return creds.uid, creds.euid, creds.suid, creds.fsuid
+
+
+def _of_tasks(uids: Iterable[int], owner: int) -> list[str]:
+    """A line for each uid that needs consent."""
+    return [f"a process runs as uid {uid}" for uid in uids if owner not in (0, uid)]
+
+
+def of_files(made: Iterable[FileRecord], owner: int) -> list[str]:
+    """A line for each regular file that root may create only with consent."""
+    lines = []
+    for record in made:
+        if record.mode & (stat.S_ISUID | stat.S_ISGID):
+            lines.append(f"{record.path} would be made setuid or setgid ({stat.S_IMODE(record.mode):o})")
+        elif owner not in (0, record.uid):
+            lines.append(f"{record.path} would be made for uid {record.uid}")
+    return lines
+
+
+def of_plan(metadata: Mapping[str, Any], made: Iterable[FileRecord], owner: int) -> list[str]:
+    """A line foreverything in the metadata that needs consent.
+
+    :param made: the regular files that the restore would create.
+    """
+    return [*_of_tasks(uids_of(metadata), owner), *of_files(made, owner)]
+
+
+def of_images(folder: Path, owner: int) -> list[str]:
+    """The same check on criu's images, which are authoritative whatever the metadata says."""
+    lines = []
+    for creds in _credentials(folder) if owner else ():
+        permitted = sum(word << 32 * index for index, word in enumerate(creds.cap_prm))
+        lines += _of_tasks(_uids(creds), owner)
+        if permitted & ~_HARMLESS:
+            lines.append(f"a process has the capabilities {permitted:#x}")
+    for path in folder.glob("ghost-file-*.img"):
+        mode = images.head(path, "ghost_file", "ghost_file_entry").mode
+        if stat.S_ISREG(mode) and mode & (stat.S_ISUID | stat.S_ISGID):
+            lines.append(f"a deleted file would be made setuid or setgid ({stat.S_IMODE(mode):o})")
+    return sorted(set(lines))
+
+
+def findings(folder: Path, carried: Sequence[FileRecord], owner: int) -> list[Finding]:
+    """For a take: what its restore will need consent for."""
+    what = "the job has more rights than its owner, or other users' files: a restore may need consent"
+    lines = [*of_images(folder, owner), *of_files(carried, owner)]
+    return [Finding("needs-trust", Severity.WARNING, what, line, "use `restore --trust`") for line in lines]

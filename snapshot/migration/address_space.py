@@ -1,0 +1,136 @@
+"""Finding and packing the private pages of one process, or of its shadow."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import dataclass, field
+from functools import partial
+
+import numpy as np
+import numpy.typing as npt
+
+from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs, join, runs_of
+from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, PROC, ProcessGoneError
+from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
+from cw_snapshot.snapshot.memory.families import Numbers
+from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
+from cw_snapshot.snapshot.migration.batches import MOST_PAGES, page_room, seal_pages
+from cw_snapshot.snapshot.migration.sender import Pack
+
+_MAPPING = re.compile(r"([0-9a-f]+)-([0-9a-f]+) (\S{4}) \S+ \S+ (\d+) *(.*)")
+_KERNEL_S_OWN = ("[vdso]", "[vvar", "[vsyscall]", "[uprobes")
+
+_readv = ctypes.CDLL(None).process_vm_readv
+_readv.argtypes = (ctypes.c_int, *2 * (ctypes.c_void_p, ctypes.c_ulong), ctypes.c_ulong)
+_readv.restype = ctypes.c_ssize_t
+
+
+@dataclass(slots=True)
+class Layout:
+    """The mappings of a process."""
+
+    flags: dict[tuple[int, int], str] = field(default_factory=dict)
+    """VmFlags of the private ones, by (start, end)."""
+    anonymous: Runs = field(default_factory=list)
+    executable: Runs = field(default_factory=list)
+
+    @classmethod
+    def read(cls, pid: int) -> Layout:
+        """Read /proc/PID/smaps, but only two of each mapping's lines.
+
+        :raises ProcessGoneError: it has exited.
+        """
+        try:
+            block, *blocks = os.fsdecode((PROC / str(pid) / "smaps").read_bytes()).split("\nVmFlags:")
+        except (FileNotFoundError, ProcessLookupError) as error:
+            raise ProcessGoneError(pid=pid) from error
+        if not blocks:
+            raise ProcessGoneError(pid=pid)
+        layout = cls()
+        for following in blocks:
+            head = _MAPPING.match(block)
+            assert head is not None, "proc(5)"
+            flags, _, block = following.partition("\n")
+            start, end, perms, name = int(head[1], 16), int(head[2], 16), head[3], head[5]
+            if perms[3] == "p" and not name.startswith(_KERNEL_S_OWN):
+                layout.flags[start, end] = flags.strip()
+                if head[4] == "0":
+                    layout.anonymous.append((start, end - start))
+                if perms[2] == "x":
+                    layout.executable.append((start, end - start))
+        return layout
+
+    def private_pages(self, pagemap: Pagemap, *, hugetlb: bool = True) -> Runs:
+        """The pages that have content of their own."""
+        spans = [span for span, text in self.flags.items() if hugetlb or "ht" not in text]
+        found, reached = list[tuple[int, int]](), 0
+        for start, size in join((start, end - start) for start, end in spans):
+            # The mappings of a running process may overlap: they are not read at one instant.
+            found += pagemap.private_pages(max(start, reached), start + size)
+            reached = max(reached, start + size)
+        return found
+
+
+def within(addresses: Numbers, runs: Runs) -> npt.NDArray[np.bool_]:
+    """Which addresses lie in the runs."""
+    edges = np.array(runs, np.uint64).reshape(-1, 2).cumsum(axis=1).ravel()
+    inside: npt.NDArray[np.bool_] = np.searchsorted(edges, addresses, side="right") % 2 == 1
+    return inside
+
+
+@dataclass(frozen=True, slots=True)
+class PageSet:
+    """Some pages to send."""
+
+    pid: int
+    """Where to read them."""
+    ns_pid: int
+    """Whose they are."""
+    addresses: Numbers
+    exclusive: bool = False
+    """No other process shares them, so the faster call, which would unshare them, may read them (see
+    :mod:`..kernel.vm_io`)."""
+    zeros: list[Numbers] | None = None
+    """If the destination has zeros there already: collects the pages of zeros, which are not sent."""
+
+    @property
+    def bytes(self) -> int:
+        return len(self.addresses) * PAGE_SIZE
+
+    def parcels(self, count: Callable[[int, int], None]) -> Iterator[Pack]:
+        """:param count: called by each parcel with the bytes that it read, and those that it holds."""
+        for at in range(0, len(self.addresses), MOST_PAGES):
+            yield partial(self._pack, self.addresses[at : at + MOST_PAGES], count)
+
+    def _pack(self, addresses: Numbers, count: Callable[[int, int], None], buffer: memoryview) -> int:
+        room, runs = page_room(buffer, len(addresses)), runs_of(addresses)
+        self._read(runs, room)
+        if self.zeros is not None:
+            pages = np.frombuffer(room, np.uint64).reshape(len(addresses), -1)
+            used = pages[:, 0] != 0
+            used[~used] = pages[~used].any(axis=1)
+            if not used.all():
+                self.zeros.append(addresses[~used])
+                addresses = addresses[used]
+                pages[: len(addresses)], runs = pages[used], runs_of(addresses)
+        count(len(room), len(addresses) * PAGE_SIZE)
+        return seal_pages(buffer, self.ns_pid, runs)
+
+    def _read(self, runs: Runs, room: memoryview) -> None:
+        if self.exclusive:
+            here = np.array([np.frombuffer(room, np.uint8).ctypes.data, len(room)], np.uint64)
+            there = np.array(runs, np.uint64)
+            if _readv(self.pid, here.ctypes.data, 1, there.ctypes.data, len(runs), 0) == len(room):
+                return
+        at, start = 0, runs[0][0]
+        try:
+            with closing(ProcessMemory(self.pid)) as memory:
+                for start, size in runs:
+                    memory.read_into(start, room[at : at + size])
+                    at += size
+        except OSError as error:
+            raise MemoryUnreadableError(pid=self.pid, address=start, why=error.strerror) from error

@@ -1,0 +1,160 @@
+"""The parcels of a move: pages, and messages of any size (docs/internals/migrating-a-tree.md)."""
+
+from __future__ import annotations
+
+import json
+import mmap
+import struct
+import threading
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import Any
+
+import numpy as np
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
+from cw_snapshot.snapshot.kernel.vm_io import Buffer, Piece
+from cw_snapshot.snapshot.migration.sender import PARCEL_BYTES, Pack
+
+VERSION = 1
+_HEAD = struct.Struct("<BB6xQQ")
+"""Version, kind, and two numbers: pid and count of runs for pages, size and offset for a message."""
+_RUN = struct.Struct("<QQ")
+_LENGTH = struct.Struct("<Q")
+MOST_PAGES = (PARCEL_BYTES - _HEAD.size) // (PAGE_SIZE + _RUN.size)
+
+
+class ParcelDamagedError(CwError):
+    """The destination can't read what the source sent ({why}); the job keeps running where it was.
+
+    Fix: install the same version of cw-snapshot on both nodes.
+    """
+
+    code = "parcel-damaged"
+    exit_code = ExitCode.ABORTED
+
+
+class Kind(IntEnum):
+    """What a parcel holds. Each kind of message is sent at most once, in this order."""
+
+    PAGES = 0
+    FIRST_SKELETON = 1
+    FIRST_SHARES = 2
+    """Ends the pre-copy."""
+    LAST_SHARES = 3
+    LAST_SKELETON = 4
+    RUNS = 5
+    """Names all pages that the tree has. They have all been sent."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pages:
+    ns_pid: int
+    pieces: list[Piece]
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    """A JSON document, and the bytes that it describes."""
+
+    kind: Kind
+    document: Any
+    parts: Sequence[Buffer] = ()
+
+    def parcels(self) -> Iterator[Pack]:
+        text = json.dumps([self.document, [len(part) for part in self.parts]]).encode()
+        views = [memoryview(part) for part in (_LENGTH.pack(len(text)), text, *self.parts)]
+        size, room = sum(map(len, views)), PARCEL_BYTES - _HEAD.size
+        batch, offset, left = list[memoryview](), 0, room
+        for view in views:
+            at = 0
+            while len(view) - at > left:
+                yield partial(self._pack, size, offset, [*batch, view[at : at + left]])
+                batch, offset, at, left = [], offset + room, at + left, room
+            batch.append(view[at:])
+            left -= len(view) - at
+        yield partial(self._pack, size, offset, batch)
+
+    def _pack(self, size: int, offset: int, views: Sequence[memoryview], buffer: memoryview) -> int:
+        _HEAD.pack_into(buffer, 0, VERSION, self.kind, size, offset)
+        at = _HEAD.size
+        for view in views:
+            buffer[at : at + len(view)] = view
+            at += len(view)
+        return at
+
+
+def page_room(buffer: memoryview, count: int) -> memoryview:
+    """Where the content of `count` pages goes in a parcel."""
+    return buffer[_HEAD.size : _HEAD.size + count * PAGE_SIZE]
+
+
+def seal_pages(buffer: memoryview, ns_pid: int, runs: Runs) -> int:
+    """Finish a parcel whose :func:`page_room` is filled. Returns its length."""
+    _HEAD.pack_into(buffer, 0, VERSION, Kind.PAGES, ns_pid, len(runs))
+    at, table = _HEAD.size + sum(size for _, size in runs), pack_runs(runs)
+    buffer[at : at + len(table)] = table
+    return at + len(table)
+
+
+def pack_runs(runs: Runs) -> bytes:
+    return np.array(runs, "<u8").tobytes()
+
+
+def unpack_runs(data: Buffer) -> Runs:
+    return list(_RUN.iter_unpack(data))
+
+
+def _split(data: memoryview, sizes: Sequence[int]) -> list[memoryview]:
+    if sum(sizes) != len(data):
+        raise ValueError("its sizes do not add up")
+    return [data[begin:end] for begin, end in pairwise([0, *accumulate(sizes)])]
+
+
+class Unpacker:
+    """Reads parcels in any order, from any thread."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._begun: dict[Kind, tuple[memoryview, int]] = {}
+
+    def unpack(self, parcel: memoryview) -> Pages | Message | None:
+        """Pages, which point into the parcel, or the message that it completes.
+
+        :raises ParcelDamagedError: it is not a parcel of this version.
+        """
+        try:
+            version, kind, first, second = _HEAD.unpack_from(parcel)
+            if version != VERSION:
+                raise ValueError(f"its format is {version}, not {VERSION}")
+            if kind == Kind.PAGES:
+                return _pages(first, second, parcel[_HEAD.size :])
+            return self._message(Kind(kind), first, second, parcel[_HEAD.size :])
+        except (struct.error, ValueError, TypeError, OverflowError, OSError) as error:
+            raise ParcelDamagedError(why=error) from error
+
+    def _message(self, kind: Kind, size: int, offset: int, body: memoryview) -> Message | None:
+        with self._lock:
+            if kind not in self._begun:
+                self._begun[kind] = memoryview(mmap.mmap(-1, size, mmap.MAP_PRIVATE)), size
+            whole, left = self._begun.pop(kind)
+            whole[offset : offset + len(body)] = body
+            if left > len(body):
+                self._begun[kind] = whole, left - len(body)
+                return None
+        end = _LENGTH.size + _LENGTH.unpack_from(whole)[0]
+        document, sizes = json.loads(bytes(whole[_LENGTH.size : end]))
+        return Message(kind, document, _split(whole[end:], sizes))
+
+
+def _pages(ns_pid: int, count: int, body: memoryview) -> Pages:
+    if (table := len(body) - count * _RUN.size) < 0:
+        raise ValueError("it is too short")
+    runs = unpack_runs(body[table:])
+    contents = _split(body[:table], [size for _, size in runs])
+    return Pages(ns_pid, [(start, data) for (start, _), data in zip(runs, contents, strict=True)])

@@ -1,0 +1,107 @@
+"""What an arriving tree puts into the file system before the verdict, and how that is kept or undone.
+
+The source may share the file system, and may resume at any moment. So criu binds each unix socket in
+a folder beside its path (criu_cow_c/restore/staged_bind.c), and the socket moves in after the verdict.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+from cw_snapshot.snapshot.native import native_dir
+
+_ASIDE = ".cw-arriving"
+_SOCKET = ".cw-socket"
+
+
+class Made(NamedTuple):
+    """A file or folder that was created for the tree."""
+
+    path: str
+    inode: int
+    aside: str = ""
+    """The present name, in the same folder, of the file that it replaced."""
+
+
+class DivertingCriu(Criu):
+    """A criu that obeys :func:`divert_socket`."""
+
+    def command(self, *args: str, preload: Path | str | None = None) -> list[str]:
+        ours = native_dir() / "cw_bind_aside.so"
+        return super().command(*args, preload=Path(f"{preload}:{ours}") if preload else ours)
+
+
+def divert_socket(path: str, owner: Credentials | None) -> None:
+    """Make criu bind the socket of this path aside.
+
+    :param owner: who criu acts as; None for root.
+    """
+
+    def make() -> None:
+        with hold(Path(path).parent) as folder:
+            os.mkdir(Path(path).name + _ASIDE, 0o700, dir_fd=folder.fd)
+
+    drop_sockets([path], owner)  # left by a move that was killed
+    call_as(owner, make)
+
+
+def publish_sockets(paths: Iterable[str], owner: Credentials | None) -> None:
+    for path in paths:
+        call_as(owner, partial(_publish, path))
+
+
+def _publish(path: str) -> None:
+    """If the folder has been closed to the owner since criu bound the socket, the job goes on without it."""
+    lost = suppress(FileNotFoundError, PermissionError)
+    with lost, hold(Path(path).parent) as folder, hold(path + _ASIDE) as aside:
+        os.rename(_SOCKET, Path(path).name, src_dir_fd=aside.fd, dst_dir_fd=folder.fd)
+
+
+def drop_sockets(paths: Iterable[str], owner: Credentials | None) -> None:
+    """Remove the folders of diverted sockets. They hold no regular file, so none is ever deleted."""
+    for path in paths:
+        call_as(owner, partial(_drop, path))
+
+
+def _drop(path: str) -> None:
+    with suppress(OSError), hold(Path(path).parent) as folder:
+        aside = Path(path).name + _ASIDE
+        for _, folders, others, fd in os.fwalk(aside, topdown=False, dir_fd=folder.fd):
+            for name in {_SOCKET, Path(path).name}.intersection(others):
+                if stat.S_ISSOCK(os.lstat(name, dir_fd=fd).st_mode):
+                    os.unlink(name, dir_fd=fd)
+            for name in folders:
+                os.rmdir(name, dir_fd=fd)
+        os.rmdir(aside, dir_fd=folder.fd)
+
+
+def keep(made: Iterable[Made]) -> None:
+    """Free replaced shared memory. Other replaced files stay beside the new ones, as after a restore."""
+    for one in made:
+        if one.aside and one.path.startswith("/dev/shm/"):
+            with suppress(OSError), hold(Path(one.path).parent) as folder:
+                os.unlink(one.aside, dir_fd=folder.fd)
+
+
+def undo(made: Sequence[Made]) -> None:
+    """Remove what is still ours, and put back what it replaced."""
+    for one in sorted(made, reverse=True):  # folders after their content
+        with suppress(OSError), hold(Path(one.path).parent) as folder:
+            path = folder.path / Path(one.path).name
+            if (now := path.lstat()).st_ino != one.inode:
+                continue
+            if one.aside:
+                (folder.path / one.aside).rename(path)
+            elif stat.S_ISDIR(now.st_mode):
+                path.rmdir()
+            else:
+                path.unlink()

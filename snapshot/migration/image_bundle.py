@@ -1,0 +1,55 @@
+"""A skeleton on its way: criu's images, the tree's metadata and the files that it carries."""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.files.contents import CarriedBytes
+from cw_snapshot.snapshot.kernel.vm_io import Buffer
+from cw_snapshot.snapshot.migration.batches import Kind, Message
+
+_MAPPED_BYTES = 1 << 20
+"""Larger images, which hold shared memory, are mapped instead of copied."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cargo:
+    metadata: dict[str, Any]
+    images: Mapping[str, Buffer]
+    """By file name."""
+    carried: Mapping[str, CarriedBytes]
+    """By stream name."""
+
+    def to_message(self, kind: Kind) -> Message:
+        carried = [[name, file.size, [at for at, _ in file.parts]] for name, file in self.carried.items()]
+        parts = [*self.images.values(), *(data for file in self.carried.values() for _, data in file.parts)]
+        return Message(kind, {"metadata": self.metadata, "images": [*self.images], "carried": carried}, parts)
+
+    @classmethod
+    def from_message(cls, message: Message) -> Cargo:
+        parts = iter(message.parts)
+        images = {Path(name).name: next(parts) for name in message.document["images"]}
+        carried = {
+            name: CarriedBytes([(at, bytes(next(parts))) for at in offsets], size)
+            for name, size, offsets in message.document["carried"]
+        }
+        return cls(message.document["metadata"], images, carried)
+
+    def write_images(self, folder: Path) -> None:
+        for name, data in self.images.items():
+            (folder / name).write_bytes(data)
+
+
+def read_images(folder: Path) -> dict[str, Buffer]:
+    return {path.name: _content(path) for path in folder.glob("*.img")}
+
+
+def _content(path: Path) -> Buffer:
+    with path.open("rb", buffering=0) as file:
+        if path.stat().st_size < _MAPPED_BYTES:
+            return file.readall()
+        return memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ))

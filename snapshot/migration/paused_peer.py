@@ -1,0 +1,97 @@
+"""A tree that stays where it is, and pauses while others move: if it ran, TCP would back off from them."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Collection
+from contextlib import nullcontext, suppress
+from pathlib import Path
+
+from cw_snapshot.snapshot.guard import Guard, claim, stop_guarded
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.migration.paused_tree import Parked, stand_down
+from cw_snapshot.snapshot.native import program
+from cw_snapshot.snapshot.tcp.drain import refuse_awaited_by
+from cw_snapshot.snapshot.tcp.in_transit import Unheld
+from cw_snapshot.snapshot.timing import Limits, PauseTimes
+from cw_snapshot.snapshot.work_folder import WorkFolder
+
+
+class Bystander:
+    """Call the methods in the order they are defined; :meth:`abort` undoes everything before
+    :meth:`hand_over`. The parameters are those of a :class:`..take.NodeTake`."""
+
+    def __init__(self, tree: Tree, *, name: str, limits: Limits, guard_log: Path = Path(os.devnull)) -> None:
+        self._tree = tree
+        self._name = name
+        self._limits = limits
+        self._guard_log = guard_log
+        self._work: WorkFolder | None = None
+        self._guard: Guard | None = None
+        self._rewinder: subprocess.Popen[bytes] | None = None
+        self._stopped = False
+        self.times = PauseTimes()
+
+    def open(self) -> None:
+        """Claim the tree and start its guard.
+
+        :raises TreeBusyError: a take is working on it.
+        """
+        self._tree = trees.find(self._tree.root.pid)
+        self._work, self._guard = claim(self._tree, self._name, self._limits.give_up, self._guard_log)
+        self._rewinder = subprocess.Popen(
+            [program("cw-rewind")], stdin=subprocess.PIPE, start_new_session=True
+        )
+
+    def stop(self) -> None:
+        """Stop every task, and rewind the system calls that this interrupts, as a take does."""
+        assert self._rewinder is not None and self._rewinder.stdin is not None, "open() comes first"
+        tree = self._tree = stop_guarded(self._tree, self._guard, self._limits, self.times)
+        self._stopped = True
+        with suppress(BrokenPipeError), self._rewinder.stdin as pids:
+            pids.writelines(b"%d\n" % m.pid for m in tree.living if m.pid not in tree.stopped_before)
+
+    def check(self, ends: Collection[Unheld]) -> None:
+        """:raises ConnectionInTransitError: it waits for one of these ends, which a source leaves behind."""
+        refuse_awaited_by(self._tree, ends)
+
+    def park(self) -> Parked:
+        """:raises TreeDisturbedError: somebody has resumed or killed a process."""
+        self._end_rewinder()
+        return Parked.of(self._tree, self._limits.stop * self._limits.stop_tries)
+
+    def hand_over(self) -> None:
+        """Dismiss the guard: the tree stays stopped, whoever dies.
+
+        :raises GuardActedError: it has resumed the tree already.
+        """
+        assert self._guard is not None, "open() comes first"
+        stand_down(self._guard)
+        self._stopped = False
+
+    def end(self) -> None:
+        """Remove the work files; the tree is not touched."""
+        self._end_rewinder()
+        if self._work is not None and self._guard is not None:
+            self._work.remove()
+            self._guard.close()
+            self._work = self._guard = None
+
+    def abort(self) -> None:
+        """Resume the tree, and :meth:`end`."""
+        with self._guard.undoing() if self._guard else nullcontext():
+            self._end_rewinder()
+            if self._stopped and self._guard is not None and not self._guard.acted():
+                trees.go(self._tree.members, self._tree.stopped_before)
+            self.end()
+
+    def _end_rewinder(self) -> None:
+        if (rewinder := self._rewinder) is not None:
+            with rewinder:
+                if self._stopped:
+                    with suppress(subprocess.TimeoutExpired):
+                        rewinder.wait((self._limits.stop * self._limits.stop_tries).total_seconds())
+                rewinder.kill()  # harmless at any instant (criu_cow_c/base/rewind.h)
+            self._rewinder = None

@@ -1,0 +1,142 @@
+"""What a running tree needs of a destination, and whether this node has it. Nothing is changed."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.cost import tree_size
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, is_volatile
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel.net import tcp_diag
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts, gather
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.libraries.take import foreseen
+from cw_snapshot.snapshot.metadata import platform_info
+from cw_snapshot.snapshot.metadata.describe import live_sockets
+from cw_snapshot.snapshot.migration.target_files import may_be_shared
+from cw_snapshot.snapshot.network import bound_ports
+from cw_snapshot.snapshot.network.addresses import AddressMap
+from cw_snapshot.snapshot.network.netns import network_of
+from cw_snapshot.snapshot.network.translation import real_addresses
+from cw_snapshot.snapshot.preflight.job import headroom
+from cw_snapshot.snapshot.tuning.capture import tuning_of
+from cw_snapshot.snapshot.tuning.restore import RestoredTuning
+from cw_snapshot.snapshot.work_folder import PARENT
+
+_INSTEAD = "use `take --stop`, then `restore --nodes`"
+_CONNECTED = {*tcp_diag.RECEIVING, *tcp_diag.DELIVERING, tcp_diag.State.CLOSE_WAIT}
+
+
+def draw(tree: Tree, criu: Criu, library_bytes: int) -> dict[str, Any]:
+    """The outline of a tree, from /proc alone.
+
+    :param library_bytes: the budget for copies of mapped libraries.
+    """
+    with network_of(tree.root.pid):  # of a connection that is made while we look, we might see one end only
+        earlier = {(one.local_port, one.remote_port) for one in tcp_diag.sockets(*_CONNECTED)}
+    facts, job = gather(tree), tree_size.read(tree)
+    mapped = {m.name for one in facts for m in one.mappings if m.private and _stays_behind(m.name)}
+    copies = foreseen({one.member.pid: one.mappings for one in facts}, library_bytes)
+    folders = {str(Path(c.path).parent) for c in copies if c.path in mapped and not c.old_copy}
+    mapped = (mapped - {c.path for c in copies}) | folders
+    sockets = live_sockets(tree.root.pid, {d.target for one in facts for d in one.descriptors})
+    sockets = [
+        s
+        for s in sockets
+        if s["kind"] != "tcp" or not s["remote"] or real_addresses.flow_of(s)[2::2] in earlier
+    ]
+    return {
+        "platform": platform_info.facts(criu),
+        "boot": procfs.boot_id(),
+        "processes": job.processes,
+        "bytes": job.private_bytes,
+        "image_bytes": headroom.needs(job).images,
+        "sockets": real_addresses.resolved(sockets, tree.root.pid),
+        "mapped": sorted(mapped),
+        **tuning_of(tree),
+        "held": list(_held(facts)),
+    }
+
+
+def _stays_behind(name: str) -> bool:
+    carried = is_volatile(name) or name.endswith((" (deleted)", "/native/cw-ranks"))
+    escaped = "\\012" in name  # perhaps a newline: proc(5)
+    return name.startswith("/") and not (carried or escaped or name.startswith(KERNEL_S_OWN))
+
+
+def _held(facts: Sequence[ProcessFacts]) -> Iterator[dict[str, Any]]:
+    """What two copies of a tree can't have at once: exclusive locks, and FIFOs."""
+    for one in facts:
+        for d in (d for d in one.descriptors if d.target.startswith("/")):
+            with suppress(OSError):
+                seen = (procfs.PROC / f"{one.member.pid}/fd/{d.fd}").stat()
+                lines = procfs.fdinfo(one.member.pid, d.fd).splitlines()
+                locked = any(line.startswith("lock:") and " WRITE " in line for line in lines)
+                if locked or stat.S_ISFIFO(seen.st_mode):
+                    yield {
+                        "path": d.target,
+                        "dev": seen.st_dev,
+                        "ino": seen.st_ino,
+                        "locked": locked,
+                        "by": f"{one.who} fd {d.fd}",
+                    }
+
+
+def check(outline: Mapping[str, Any], addresses: AddressMap, criu: Criu) -> list[Finding]:
+    """Why a tree can't move to this node. The content of its files is compared later, with the pre-copy."""
+    sockets = [{**s, "local": addresses.source_text(s["local"])} for s in outline["sockets"]]
+    return [
+        *platform_info.differences(outline["platform"], criu),
+        *bound_ports.findings(sockets),
+        *_about_room(outline),
+        *RestoredTuning(outline).findings,
+        *_about_files(outline),
+    ]
+
+
+def _about_room(outline: Mapping[str, Any]) -> Iterator[Finding]:
+    tight = min(cgroups.memory_of([os.getpid()]), key=lambda group: group.headroom)
+    if tight.headroom < (needed := outline["bytes"] + 2 * outline["image_bytes"]):
+        what = "the tree does not fit into the destination's memory"
+        yield Finding(
+            "no-room",
+            Severity.REFUSAL,
+            what,
+            f"{tight}; {needed >> 20} MiB needed",
+            "free memory there, or choose another node",
+        )
+    needs = headroom.Needs(outline["processes"], 0, 0, outline["image_bytes"])
+    yield from headroom.about_images(needs, headroom.free_bytes(PARENT), procfs.meminfo()["MemAvailable"])
+
+
+def _about_files(outline: Mapping[str, Any]) -> Iterator[Finding]:
+    for path in outline["mapped"]:
+        try:
+            Path(path).stat()
+        except OSError as error:
+            what = "the destination lacks a file that the job has mapped"
+            yield Finding(
+                "file-missing",
+                Severity.REFUSAL,
+                what,
+                f"{path}: {error.strerror}",
+                "install or mount it there",
+            )
+    for held in outline["held"]:
+        with suppress(OSError):
+            if not may_be_shared(outline["boot"], held["dev"], held["ino"], Path(held["path"]).stat()):
+                continue
+            evidence = f"{held['by']} -> {held['path']}"
+            if held["locked"]:
+                what = "the job has locked a file that both nodes share; the destination can't lock it too"
+                yield Finding("file-lock", Severity.REFUSAL, what, evidence, _INSTEAD)
+            elif outline["boot"] == procfs.boot_id():
+                what = "both nodes share a kernel and a FIFO of the job, whose content would be doubled"
+                yield Finding("shared-fifo", Severity.REFUSAL, what, evidence, _INSTEAD)

@@ -1,0 +1,307 @@
+"""The source's part of a move (docs/internals/migrating-a-tree.md)."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import CancelledError, Future
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.cost.predict import JobFacts
+from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.libraries.budget import BUDGET
+from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
+from cw_snapshot.snapshot.memory.shadows.keeper import ShadowDiedError
+from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingChangedError
+from cw_snapshot.snapshot.migration import dirty_pages, requirements
+from cw_snapshot.snapshot.migration.address_space import Layout, PageSet
+from cw_snapshot.snapshot.migration.batches import Kind, Message
+from cw_snapshot.snapshot.migration.dirty_pages import Baseline, Round
+from cw_snapshot.snapshot.migration.dumps import FirstDump, LastDump
+from cw_snapshot.snapshot.migration.paused_tree import Parked
+from cw_snapshot.snapshot.migration.sender import Carrier
+from cw_snapshot.snapshot.network import lock
+from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
+from cw_snapshot.snapshot.preflight.job.shadow_budget import ShadowBudget
+from cw_snapshot.snapshot.timing import Limits
+
+_T = TypeVar("_T")
+
+
+class CopyLostError(CwError):
+    """The job's memory could not be copied: {why}. The job keeps running where it was.
+
+    Fix: try again. While a tree moves, its node needs room for a second copy of the memory that it rewrites;
+    `take --stop` and `restore --nodes` need none.
+    """
+
+    code = "copy-lost"
+    exit_code = ExitCode.ABORTED
+
+
+class MappingMissedError(CwError):
+    """A mapping of the job changed just before the pause, in a way that a copy can't follow. The job keeps
+    running where it was.
+
+    Fix: use `take --stop` and `restore --nodes`.
+    """
+
+    code = "mapping-missed"
+    exit_code = ExitCode.ABORTED
+
+
+class SendingTooSlowError(CwError):
+    """What the job had changed did not reach the destination within {seconds:.1f} s of pause; the job keeps
+    running where it was.
+
+    Fix: check the link between the nodes, or raise `--max-pause`.
+    """
+
+    code = "sending-too-slow"
+    exit_code = ExitCode.ABORTED
+
+
+class Departure:
+    """One tree that leaves this node. Call the methods in the order they are defined; :meth:`abort` undoes
+    everything before :meth:`hand_over`. The parameters are those of a :class:`..take.NodeTake`."""
+
+    _carrier: Carrier
+    _layouts: Future[dict[int, Layout]]
+    _changes: Future[Round]
+    _flow: Future[None]
+    _parked: Parked
+
+    def __init__(
+        self,
+        tree: Tree,
+        *,
+        criu: Criu,
+        name: str,
+        limits: Limits,
+        guard_log: Path = Path(os.devnull),
+        log_level: int = LOG_LEVEL,
+        library_bytes: int = BUDGET,
+    ) -> None:
+        self._criu = criu
+        self._library_bytes = library_bytes
+        self._first = FirstDump(
+            tree,
+            criu=criu,
+            name=f"{name}-ahead",
+            limits=limits,
+            guard_log=guard_log,
+            log_level=log_level,
+            library_bytes=library_bytes,
+        )
+        # criu must not let go by itself while we may still read pages.
+        held = replace(limits, hold=(limits.pause or limits.hold) + 2 * limits.give_up)
+        self._last = LastDump(
+            tree, criu=criu, name=name, limits=held, guard_log=guard_log, log_level=log_level, alone=False
+        )
+        self._baseline = Baseline({})
+        self._over = False
+        self._counting = threading.Lock()
+        self.times = self._last.times
+        self.connections = self._last.drain
+        self.stats: dict[str, Any] = {"ahead_bytes": 0, "changed_bytes": 0, "ahead_pause_seconds": 0.0}
+
+    @property
+    def log(self) -> Path | None:
+        """The log of the latest criu, until :meth:`end`."""
+        return next((log for log in (self._last.log, self._first.log) if log and log.exists()), None)
+
+    @property
+    def notes(self) -> list[Finding]:
+        what = "a process had no shadow, so its memory was sent during the pause"
+        return [
+            *self._last.notes,
+            *(Finding("no-shadow", Severity.WARNING, what, why) for why in self._first.without_shadow),
+        ]
+
+    def _tree_now(self) -> Tree:
+        return trees.find(self._last.tree.root.pid)
+
+    def preflight(self, job: JobFacts) -> list[Finding]:
+        """Findings about the tree; nothing is changed."""
+        what = "the job uses GPUs, and only CPU jobs can move while they run"
+        fix = "use `take --gpu --stop`, then `restore --nodes`"
+        found = [*self._first.preflight(job), *ShadowBudget(self._first.tree, job, 0).findings_of_move()]
+        return [replace(f, what=what, fix=fix) if f.code == GPU_CODE else f for f in found]
+
+    def outline(self) -> dict[str, Any]:
+        """What the tree needs of a destination, as JSON."""
+        return requirements.draw(self._tree_now(), self._criu, self._library_bytes)
+
+    def sample_changes(self, window: timedelta) -> int:
+        """Estimate the bytes that change in this time, without stopping the job."""
+        return dirty_pages.sample(self._tree_now(), window)
+
+    def ahead(self, carrier: Carrier, progress: Callable[[int, int], None] = lambda *_: None) -> None:
+        """Pause the tree as a take does, then send all its memory while it runs.
+
+        :param progress: called from the carrier's threads with the bytes done and their total.
+        """
+        self._carrier, first = carrier, self._first
+        first.tree = self._tree_now()
+        for phase in (first.open, first.stop, first.skeleton, first.shadow, first.go, self._last.claim):
+            phase()
+        self.stats["ahead_pause_seconds"] = first.times.went
+        with self._copying():
+            self._baseline = Baseline(first.keep_shadows())
+            self._tell(first.cargo().to_message(Kind.FIRST_SKELETON))
+            found = self._baseline.everything(first.parents())
+            self._send(found.pages, "ahead_bytes", progress)
+            self._tell(self._baseline.shares_message(found, Kind.FIRST_SHARES))
+
+    def changed_bytes(self) -> int:
+        """The bytes of pages that a pause would have to send now."""
+        found, tree = Round(), self._tree_now()
+        for member in tree.living:
+            with self._copying(), suppress(ProcessGoneError):
+                self._baseline.add_changes(found, tree, member, Layout.read(member.pid))
+        return found.bytes
+
+    def open(self) -> None:
+        """Start the last criu, and do everything slow while the job still runs."""
+        lock.warm()
+        self._last.tree = self._tree_now()
+        self._last.open()
+
+    def stop(self) -> None:
+        self._last.stop()
+
+    def skeleton(self) -> list[dict[str, Any]]:
+        """Dump the tree and send its skeleton. Changed pages flow meanwhile, and afterwards.
+
+        :returns: its sockets as they are on the wire.
+        """
+        with self._copying():
+            self._last.dump(self._start_flow)
+            self._flow = _begin(partial(self._finish_flow, self._flow))
+            cargo, sockets = self._last.cargo(self._await(self._layouts), self._first)
+            if not self._baseline.covers(self._last.tree):
+                self._await(self._changes)  # the destination needs the new processes' shares first
+            self._await(_begin(partial(self._tell, cargo.to_message(Kind.LAST_SKELETON))))
+        return sockets
+
+    def drain(self) -> None:
+        """Wait until the destination has every page, and let criu finish."""
+        with self._copying():
+            self._await(self._flow)
+        self._parked = self._last.park()
+
+    def park(self) -> Parked:
+        """:raises TreeDisturbedError: somebody has resumed or killed a process."""
+        return self._parked.verified()
+
+    def hand_over(self) -> None:
+        """Dismiss the guard: the tree stays parked, whoever dies.
+
+        :raises GuardActedError: it has resumed the tree already.
+        """
+        self._last.hand_over()
+
+    def end(self) -> None:
+        """Remove shadows and work files. Tree and table stay as they are."""
+        self._close(self._last.end, self._first.end)
+
+    def abort(self) -> None:
+        """The tree runs on here, and nothing of the move remains."""
+        self._close(self._last.abort, self._first.abort)
+
+    def _close(self, last: Callable[[], None], first: Callable[[], None]) -> None:
+        if not self._over:
+            self._over = True
+            with ExitStack() as afterwards:  # freeing shadows takes time
+                afterwards.callback(self._baseline.close)
+                afterwards.callback(first)
+                last()
+
+    def _start_flow(self) -> None:
+        self._layouts = _begin(lambda: {m.ns_pid: Layout.read(m.pid) for m in self._last.tree.living})
+        self._changes = _begin(self._find_changes)
+        self._flow = _begin(lambda: self._send(self._changes.result().pages, "changed_bytes"))
+
+    def _find_changes(self) -> Round:
+        found, tree, layouts = Round(), self._last.tree, self._layouts.result()
+        for member in tree.living:
+            self._baseline.add_changes(found, tree, member, layouts[member.ns_pid])
+        if found.shares:  # before any page overwrites the pre-copy that they refer to
+            self._tell(self._baseline.shares_message(found, Kind.LAST_SHARES))
+        return found
+
+    def _finish_flow(self, begun: Future[None]) -> None:
+        found = self._changes.result()
+        self._send(found.code, "changed_bytes")
+        begun.result()
+        self._tell(found.runs_message())
+
+    def _tell(self, message: Message) -> None:
+        if self._over:
+            raise CancelledError
+        self._carrier.send(message.parcels(), urgent=True)
+
+    def _send(
+        self, sets: Sequence[PageSet], stat: str, progress: Callable[[int, int], None] = lambda *_: None
+    ) -> None:
+        done, total = 0, sum(pages.bytes for pages in sets)
+
+        def count(read: int, sent: int) -> None:
+            nonlocal done
+            if self._over:
+                raise CancelledError
+            with self._counting:
+                done += read
+                self.stats[stat] += sent
+                progress(done, total)
+
+        if total:
+            self._carrier.send(parcel for pages in sets for parcel in pages.parcels(count))
+
+    def _await(self, work: Future[_T]) -> _T:
+        try:
+            work.exception(self._last.time_left().total_seconds())
+        except TimeoutError as error:
+            sent = f"{self.stats['changed_bytes'] >> 20} MiB of pages sent"
+            raise SendingTooSlowError(seconds=time.monotonic() - self.times.begin, evidence=[sent]) from error
+        return work.result()
+
+    @contextmanager
+    def _copying(self) -> Iterator[None]:
+        """Translate the errors of a take, which speak of a lost snapshot."""
+        try:
+            yield
+        except MappingChangedError as error:
+            raise MappingMissedError(evidence=error.evidence) from error
+        except (ShadowDiedError, MemoryUnreadableError) as error:
+            if cause := self._first.lost_to(error):
+                raise CopyLostError(why="memory ran short", evidence=cause.evidence) from error
+            raise CopyLostError(
+                why="a process or its shadow died", evidence=[error.message.partition(";")[0]]
+            ) from error
+
+
+def _begin(work: Callable[[], _T]) -> Future[_T]:
+    """Run in a thread that nobody has to wait for: a dead link must not keep the job stopped."""
+    future: Future[_T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="departure", daemon=True).start()
+    return future

@@ -1,0 +1,316 @@
+"""The destination's part of a move (docs/internals/migrating-a-tree.md)."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
+from cw_snapshot.snapshot.descriptors import needs, node_findings
+from cw_snapshot.snapshot.files.restore.file_changes import backup_name
+from cw_snapshot.snapshot.files.restore.rules import Act
+from cw_snapshot.snapshot.files.take.required_paths import Need
+from cw_snapshot.snapshot.findings import together
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+from cw_snapshot.snapshot.launch import Launched
+from cw_snapshot.snapshot.memory.staging.page_staging import Staging
+from cw_snapshot.snapshot.metadata import privileges
+from cw_snapshot.snapshot.migration import file_changes
+from cw_snapshot.snapshot.migration.batches import Kind, Message, Pages, Unpacker, unpack_runs
+from cw_snapshot.snapshot.migration.file_changes import Made
+from cw_snapshot.snapshot.migration.image_bundle import Cargo
+from cw_snapshot.snapshot.migration.paused_tree import Parked
+from cw_snapshot.snapshot.migration.requirements import check
+from cw_snapshot.snapshot.migration.target_files import ArrivingFiles, refuse_if_needed
+from cw_snapshot.snapshot.network import lock
+from cw_snapshot.snapshot.network.addresses import AddressMap
+from cw_snapshot.snapshot.restore.tree_restore import NodeRestore, RestoreRefusedError
+from cw_snapshot.snapshot.timing import RestoreLimits
+
+
+class ArrivalEndedError(CwError):
+    """The destination stopped waiting for the tree: {why}.
+
+    Fix: check the link between the nodes and the logs of their agents, then try again.
+    """
+
+    code = "arrival-ended"
+    exit_code = ExitCode.ABORTED
+
+
+class _Rebuild(NodeRestore):
+    """A restore that leaves alone what the source needs, and knows what it made."""
+
+    sockets: tuple[str, ...] = ()
+    made: tuple[Made, ...] = ()
+
+    def load(self, cargo: Cargo, files: ArrivingFiles, *, running: bool) -> None:
+        """Store a skeleton and decide about its files, instead of :meth:`plan`."""
+        cargo.write_images(self.images)
+        files.carried |= cargo.carried
+        decisions = files.decide(self._files.records, self._metadata, running=running)
+        refuse_if_needed(self._files.settle(decisions, only_changes=not running))
+        new = [d.record for d in self._files.decisions if d.creates and not d.record.our_launcher]
+        self._need_trust(privileges.of_plan(self._metadata, new, self.owner))
+        if running:  # else prepare() does it
+            self._need_trust(privileges.of_images(self.images, self.owner))
+            needed = needs.imaged(self.images)
+            lacking = [
+                *node_findings.findings(needed, ROOT),
+                *self._files.locked(needed.locks),
+                *self._kernel.plan(),
+            ]
+            if lacking:
+                raise RestoreRefusedError(evidence=[str(finding) for finding in together(lacking)])
+            self._old.supply(self._files.decisions, files.pour, self.images)  # ahead of the pause
+
+    def make_room(self, files: ArrivingFiles, record: Callable[[Parked], None]) -> None:
+        """:meth:`prepare`, with a way back."""
+        coming = [
+            Made(
+                d.record.path, d.inode, backup_name(d.record.path, self._name) if d.act is Act.REWRITE else ""
+            )
+            for d in (*self._files.decisions, *self._files.place_decisions)
+            if d.creates and d.act is not Act.REDIRECT
+        ]
+        try:
+            self.prepare(files.pour, self._name)
+        finally:
+            for one in set(coming):
+                with suppress(OSError):
+                    if (inode := os.lstat(one.path).st_ino) != one.inode:
+                        self.made += (one._replace(inode=inode),)
+        self.sockets = tuple(p.path for p in self._files.places if p.need is Need.SOCKET)
+        if self.sockets or self.made:
+            assert self.launched is not None
+            init = procfs.read_stat(self.launched.init)
+            left = self.sockets, self.made, self._access.who
+            record(Parked(procfs.boot_id(), init.pid, init.starttime, (), "", *left))
+        for path in self.sockets:
+            file_changes.divert_socket(path, self._access.who)
+
+    def park(self) -> Parked:
+        tree = self.detach()
+        stopped = frozenset(m.pid for m in tree.living if m.ns_pid in self._metadata["stopped_before"])
+        parked = Parked.of(replace(tree, stopped_before=stopped), self._limits.go, table=self._table)
+        return replace(parked, sockets=self.sockets, made=self.made, owner=self._access.who)
+
+    def abort(self) -> None:
+        super().abort()
+        file_changes.drop_sockets(self.sockets, self._access.who)
+        file_changes.undo(self.made)
+
+
+class Arrival:
+    """One tree that comes to this node. The parameters are those of a :class:`..restore.NodeRestore`.
+
+    Any thread may call :meth:`take_in` and :meth:`fail`. One thread calls the other methods in the order they
+    are defined; :meth:`abort` undoes everything before :meth:`hand_over`.
+    """
+
+    _parked: Parked
+
+    def __init__(
+        self,
+        *,
+        criu: Criu,
+        name: str,
+        log: Path,
+        status: Path,
+        limits: RestoreLimits,
+        guard_log: Path = Path(os.devnull),
+        log_level: int = LOG_LEVEL,
+        addresses: AddressMap | None = None,
+        until: int | None = None,
+        user: str | None = None,
+        trust: bool = False,
+        number: int = 0,
+    ) -> None:
+        self._begin = partial(
+            _Rebuild,
+            criu=file_changes.DivertingCriu(**asdict(criu)),
+            name=name,
+            log=log,
+            status=status,
+            limits=limits,
+            guard_log=guard_log,
+            log_level=log_level,
+            addresses=addresses,
+            until=until,
+            user=user,
+            trust=trust,
+            number=number,
+            table=lock.move_table(name),
+        )
+        self._limits = limits
+        self._files = ArrivingFiles(str(log))
+        self._unpacker = Unpacker()
+        self._restore: _Rebuild | None = None
+        self._changed = threading.Condition()
+        self._staging: Staging | None = None
+        self._writers = 0
+        self._messages: dict[Kind, Message] = {}
+        self._error: BaseException | None = None
+        self.metadata: Mapping[str, Any] = {}
+        """Of the latest skeleton, as in a snapshot."""
+        self.stats: dict[str, Any] = {"adopted_bytes": 0, "poured_bytes": 0}
+
+    @property
+    def launched(self) -> Launched | None:
+        """The tree's cw-init, from :meth:`ahead` on."""
+        return self._restore.launched if self._restore else None
+
+    @property
+    def root(self) -> int:
+        """The root's pid in the tree's namespace, from :meth:`ahead` on."""
+        return int(self.metadata["root"])
+
+    @property
+    def log(self) -> Path | None:
+        """criu's log, until :meth:`end`."""
+        return self._restore.log if self._restore else None
+
+    @property
+    def notes(self) -> list[str]:
+        return self._restore.notes if self._restore else []
+
+    def take_in(self, parcel: memoryview) -> None:
+        """Take one parcel, which need not outlive the call. Pages wait for :meth:`ahead`."""
+        with self._failing():
+            self._raise_if_failed()
+            content = self._unpacker.unpack(parcel)
+            if isinstance(content, Pages):
+                with self._stage() as staging:
+                    if content.pieces:
+                        assert self._restore is not None
+                        self._restore.tuning.write(content.ns_pid, staging.write, content.pieces)
+            elif content is not None:
+                if content.kind in (Kind.FIRST_SHARES, Kind.LAST_SHARES):
+                    with self._stage() as staging:
+                        for (ns_pid, ancestor), runs in zip(content.document, content.parts, strict=True):
+                            staging.share(ns_pid, ancestor, unpack_runs(runs))
+                with self._changed:
+                    self._messages[content.kind] = content
+                    self._changed.notify_all()
+
+    def fail(self, error: BaseException) -> None:
+        """Make whatever waits for the source, now or later, raise this error."""
+        with self._changed:
+            self._error = self._error or error
+            self._changed.notify_all()
+
+    def ahead(self) -> None:
+        """Check the tree's files, start criu, and wait for the pre-copy, or for :meth:`fail`."""
+        with self._failing():
+            cargo = Cargo.from_message(self._await(Kind.FIRST_SKELETON, None))
+            self.metadata = cargo.metadata
+            restore = self._restore = self._begin(cargo.metadata)
+            restore.image_sinks({})
+            restore.load(cargo, self._files, running=True)
+            staging = restore.start()
+            with self._changed:
+                self._staging = staging
+                self._changed.notify_all()
+            self._await(Kind.FIRST_SHARES, None)
+
+    def open(self) -> None:
+        """Get ready for the pause."""
+        self._raise_if_failed()
+        lock.warm()
+
+    def rebuild(self, record: Callable[[Parked], None] = lambda _: None) -> None:
+        """Restore the last skeleton and complete its memory. The tree stays stopped and silent.
+
+        :param record: stores what needs :meth:`Parked.clear_away` if we die: the guard removes no files.
+        """
+        restore, staging = self._restore, self._staging
+        assert restore is not None and staging is not None, "ahead() comes first"
+        with self._failing():
+            cargo = Cargo.from_message(self._await(Kind.LAST_SKELETON, self._limits.skeleton))
+            self.metadata = cargo.metadata
+            restore.renew(cargo.metadata)
+            restore.load(cargo, self._files, running=False)
+            restore.make_room(self._files, record)
+            restore.skeleton()
+            runs = self._await(Kind.RUNS, None)  # the source limits the pause
+            restore.fill(dict(zip(runs.document, map(unpack_runs, runs.parts), strict=True)))
+            self._parked = restore.park()
+        self.stats.update(adopted_bytes=staging.adopted_bytes, poured_bytes=staging.poured_bytes)
+
+    def reset(self, connections: Iterable[Sequence[int]]) -> None:
+        """As :meth:`NodeRestore.reset`."""
+        assert self._restore is not None, "ahead() comes first"
+        self._restore.reset(connections)
+
+    def park(self) -> Parked:
+        """:raises TreeDisturbedError: somebody has resumed or killed a process."""
+        return self._parked.verified()
+
+    def hand_over(self) -> None:
+        """Dismiss the guard: the tree stays parked, whoever dies.
+
+        :raises GuardActedError: it has removed the tree already.
+        """
+        assert self._restore is not None, "ahead() comes first"
+        self._restore.hand_over()
+
+    def end(self) -> None:
+        """Remove the work files. Tree and table stay as they are."""
+        self._close_door()
+        if self._restore is not None:
+            self._restore.end()
+
+    def abort(self) -> None:
+        """Remove all that has arrived."""
+        self._close_door()
+        if self._restore is not None:
+            self._restore.abort()
+
+    def _close_door(self) -> None:
+        self.fail(ArrivalEndedError(why="the move is over"))
+        with self._changed:
+            self._changed.wait_for(lambda: not self._writers, self._limits.go.total_seconds())
+
+    def _raise_if_failed(self) -> None:
+        if self._error is not None:
+            raise self._error
+
+    @contextmanager
+    def _failing(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            self.fail(error)
+            raise
+
+    @contextmanager
+    def _stage(self) -> Iterator[Staging]:
+        with self._changed:
+            self._changed.wait_for(lambda: self._staging is not None or self._error is not None)
+            self._raise_if_failed()
+            assert self._staging is not None
+            self._writers += 1
+        try:
+            yield self._staging
+        finally:
+            with self._changed:
+                self._writers -= 1
+                if self._error is not None:
+                    self._changed.notify_all()
+
+    def _await(self, kind: Kind, limit: timedelta | None) -> Message:
+        seconds = None if limit is None else limit.total_seconds()
+        with self._changed:
+            if not self._changed.wait_for(lambda: kind in self._messages or self._error is not None, seconds):
+                raise ArrivalEndedError(why=f"the source sent nothing for {seconds:.0f} s")
+            self._raise_if_failed()
+            return self._messages.pop(kind)

@@ -1,0 +1,140 @@
+"""Deciding about the files of an arriving tree, whose source still lives and may share them.
+
+The rules are those of a restore, with two changes. A file that may be the source's own is never changed. And
+content is hashed only ahead of the pause.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files import locked_files
+from cw_snapshot.snapshot.files.contents import CarriedBytes, tmpfs_devices
+from cw_snapshot.snapshot.files.records import FileRecord, by_path, lead
+from cw_snapshot.snapshot.files.restore.comparison import decide_all, foreign, outputs_of
+from cw_snapshot.snapshot.files.restore.rules import Act, Decision, FilePolicy
+from cw_snapshot.snapshot.files.sink import write_pieces
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, hold
+
+
+class FilesNotThereError(CwError):
+    """{count} file(s) of the job are missing or different on the destination; the job keeps running where it
+    was.
+
+    Fix: copy what the job only reads to the destination, with its times (`rsync -a`). Keep what it writes on
+    a file system that both nodes share.
+    """
+
+    code = "files-not-there"
+    exit_code = ExitCode.ABORTED
+
+
+def may_be_shared(boot: str, dev: int, ino: int, here: os.stat_result) -> bool:
+    """Whether a file here may be the one that the source knows by its boot id, device and inode. A shared
+    file system has another device number on each node."""
+    if here.st_ino != ino:
+        return False
+    return here.st_dev == dev if boot == procfs.boot_id() else here.st_dev not in tmpfs_devices(os.getpid())
+
+
+def refuse_if_needed(decisions: Sequence[Decision]) -> None:
+    """Raise :class:`FilesNotThereError` with the cause of each refusal, but no advice about snapshots."""
+    if lines := {f"{d.record.path}: {d.why.partition(';')[0]}" for d in decisions if d.act is Act.REFUSE}:
+        raise FilesNotThereError(count=len(lines), evidence=sorted(lines))
+
+
+class ArrivingFiles:
+    """:param own_log: path of the job's log on this node."""
+
+    def __init__(self, own_log: str) -> None:
+        self._own_log = own_log
+        self._checked: dict[object, Decision] = {}
+        self.carried: dict[str, CarriedBytes] = {}
+
+    def decide(
+        self, records: Sequence[FileRecord], metadata: Mapping[str, Any], *, running: bool
+    ) -> list[Decision]:
+        """Decide about every file; nothing is changed.
+
+        :param running: the source has run since these records were made.
+        """
+        decisions = []
+        for group in by_path(records).values():
+            first = lead(group)
+            if first.writable:
+                decision = self._written(first, metadata, running)
+            else:
+                key = (
+                    first.path,
+                    first.size,
+                    first.mode,
+                    first.mtime_ns,
+                    first.build_id,
+                    first.digest,
+                    first.carried,
+                    _version(first.path),
+                )
+                decision = self._checked[key] = self._checked.get(key) or self._as_restored(first, metadata)
+            decisions += [
+                replace(decision, record=r) for r in (first, *(r for r in group if r.id != first.id))
+            ]
+        return decisions
+
+    def _as_restored(self, record: FileRecord, metadata: Mapping[str, Any]) -> Decision:
+        outputs, locked = outputs_of(metadata["stdio"]), metadata.get(locked_files.KEY)
+        return decide_all([record], FilePolicy.REWIND, own_log=self._own_log, outputs=outputs, locked=locked)[
+            0
+        ]
+
+    def _written(self, record: FileRecord, metadata: Mapping[str, Any], running: bool) -> Decision:
+        shared = replaceable = False
+        with suppress(OSError), hold(record.path) as file:
+            if stat.S_ISREG(file.stat.st_mode) and not foreign(record, file.stat):
+                # Opening makes NFS ask its server (nfs(5), close-to-open); the source's stat(2) has flushed.
+                os.close(os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+                now = os.fstat(file.fd)
+                shared = may_be_shared(metadata["boot"], record.dev, record.ino, now)
+                if shared and (running or metadata["boot"] == procfs.boot_id()):
+                    return Decision(record, Act.APPEND, inode=now.st_ino)
+                if not record.append and (now.st_size, now.st_mode) == (record.size, record.mode):
+                    if record.carried:
+                        same = self.carried[record.carried].is_in(file.path)
+                    else:
+                        same = shared and now.st_mtime_ns == record.mtime_ns
+                    if same:
+                        return Decision(record, Act.USE, inode=now.st_ino)
+                if (
+                    not shared
+                    and record.path in metadata.get(locked_files.KEY, ())
+                    and locked_files.in_use(record.path, ROOT)
+                ):
+                    return Decision(record, Act.REFUSE, "it differs, and a process there has locked it")
+                replaceable = bool(record.carried) and not shared
+        decision = self._as_restored(record, metadata)
+        if (
+            replaceable and decision.act is not Act.APPEND
+        ):  # such as what the tree left when it was here before
+            return replace(decision, act=Act.REWRITE, unproven=False)
+        if decision.act in (Act.REWIND, Act.REWRITE) or (decision.act is Act.USE and record.carried):
+            return replace(decision, act=Act.REFUSE, why="its content differs from what the job has written")
+        return decision
+
+    def pour(self, record: FileRecord, fd: int) -> None:
+        """Write a carried file."""
+        os.ftruncate(fd, record.size)
+        write_pieces(fd, self.carried[record.carried].parts)
+
+
+def _version(path: str) -> object:
+    try:
+        now = os.lstat(path)
+    except OSError:
+        return None
+    return now.st_ino, now.st_size, now.st_ctime_ns

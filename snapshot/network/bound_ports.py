@@ -1,0 +1,85 @@
+"""Ports that a job has bound: whether they are free on this machine, and who has them."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import holders
+from cw_snapshot.snapshot.kernel.net import tcp_diag
+from cw_snapshot.snapshot.network.socket_peers import bound_to
+
+_UNCONNECTED = ("listening", "closed")
+_FINISHED = (tcp_diag.State.FIN_WAIT2, tcp_diag.State.TIME_WAIT)
+
+
+def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
+    """Obstacles to binding a job's TCP and UDP sockets in our network namespace.
+
+    :param sockets: as :func:`cw_snapshot.snapshot.metadata.describe.sockets` recorded them at the take.
+    """
+    bound = (s for s in sockets if s["kind"] == "udp" or (s["kind"] == "tcp" and s["state"] in _UNCONNECTED))
+    wanted = {(s["kind"], s["local"]) for s in bound if not s["local"].endswith(":0")}
+    # A connection is repaired onto its port whoever has that, and onto any IPv6 address (criu/sk-inet.c).
+    connected = {s["local"].rpartition(":")[0] for s in sockets if s["kind"] == "tcp" and s.get("remote")}
+    wanted |= {("tcp", f"{address}:0") for address in connected if ":" not in address}
+    for kind, local in sorted(wanted):
+        address, _, port = local.rpartition(":")
+        error = _try(kind, address, int(port))
+        if error == errno.EADDRINUSE and not (kind == "tcp" and _only_lingering(int(port))):
+            yield Finding(
+                "port-in-use",
+                Severity.REFUSAL,
+                f"a {kind.upper()} port that the job listens on is in use here",
+                f"{local}, {_holder(kind, int(port))}",
+                "kill the process that holds it, or restore on another node",
+            )
+        elif error == errno.EADDRNOTAVAIL:
+            yield Finding(
+                "no-such-address",
+                Severity.REFUSAL,
+                "the job uses an address that this machine does not have",
+                local.removesuffix(":0"),
+                "restore on the node that has it, or give this one the address",
+            )
+
+
+def free(address: str, port: int) -> None:
+    """Destroy finished connections if they alone keep a TCP port from being bound. Those of a server without
+    SO_REUSEADDR do for a minute."""
+    if _try("tcp", address, port) == errno.EADDRINUSE:
+        tcp_diag.destroy_closed(one[:4] for one in _only_lingering(port))
+
+
+def _only_lingering(port: int) -> list[tcp_diag.Socket]:
+    """The sockets on a TCP port, if all are closed, have delivered everything, and can be destroyed."""
+    found = tcp_diag.sockets(*tcp_diag.State, port=port) if port else []
+    finished = all(one.state in _FINISHED and not one.inode for one in found)
+    return found if finished and tcp_diag.can_destroy_time_wait() else []
+
+
+def _try(kind: str, address: str, port: int) -> int:
+    """The errno of binding, or 0."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_STREAM if kind == "tcp" else socket.SOCK_DGRAM) as sock:
+            # As criu does (criu/sk-inet.c): connections that linger and other jobs that share don't matter.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            if family == socket.AF_INET6:
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            sock.bind((address, port))
+    except OSError as error:
+        return error.errno or 0
+    except OverflowError:  # no such port
+        return 0
+    return 0
+
+
+def _holder(kind: str, port: int) -> str:
+    """Who has a port, as far as can be seen."""
+    wanted = {f"socket:[{inode}]" for inode in bound_to(kind, port)}
+    return holders.told(holders.find(wanted.__contains__))

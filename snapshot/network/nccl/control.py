@@ -1,0 +1,185 @@
+"""Commanding libcwnccl.so in the processes of a tree (docs/internals/nccl-library.md)."""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel.procfs import PROC
+from cw_snapshot.snapshot.network.nccl import plugin_control
+
+Status = dict[str, Any]
+
+_KIND = "nccl"
+_ID, _UNIQUE_ID = re.compile("[0-9a-f]{16}"), re.compile("([0-9a-f]{256})?")
+_KEY = re.compile("[0-9a-f]{16}(:[0-9]{1,9}:[0-9]{1,9})?")
+_FIELDS = {
+    "state": str,
+    "why": str,
+    "busy": bool,
+    "comms": list,
+    "counts": dict,
+    "refusals": list,
+    "verbs": bool,
+}
+_NEWER_FIELDS = {"connects": bool, "release": int, "settings": dict, "address": str}
+"""An older library has none of them."""
+POLL_SECONDS = 0.01
+_LONGEST_POLL_SECONDS = 0.2
+
+
+class NcclFailedError(CwError):
+    """NCCL's communicators in process {pid} could not be taken down: {why}
+
+    Fix: see the job's log, with NCCL_DEBUG=WARN; then take again. If a rank has exited, stop the job and
+    restore its last snapshot.
+    """
+
+    code = "nccl-failed"
+    exit_code = ExitCode.ABORTED
+
+
+def checked(answer: Status) -> Status:
+    """A job can answer anything, and parts of its answer go into commands to other processes.
+
+    :raises ValueError: it is no status of ours.
+    """
+    fields = _FIELDS | _NEWER_FIELDS if "connects" in answer else _FIELDS
+    with suppress(AttributeError, KeyError, TypeError):
+        if (
+            answer["version"] == 1
+            and all(isinstance(answer[name], kind) for name, kind in fields.items())
+            and all(isinstance(value, str) for value in answer.get("settings", {}).values())
+            and all(_KEY.fullmatch(key) and type(count) is int for key, count in answer["counts"].items())
+            and all(
+                _ID.fullmatch(comm["id"])
+                and _UNIQUE_ID.fullmatch(comm.get("fresh") or "")
+                and type(comm["rank"]) is type(comm["size"]) is int
+                for comm in answer["comms"]
+            )
+        ):
+            return {name: answer[name] for name in fields}
+    raise ValueError("its answer is not that of a libcwnccl.so which this version knows")
+
+
+def settings_of(status: Status) -> Mapping[str, str]:
+    """NCCL's variables in a process. An older library doesn't tell: then those that it started with."""
+    if "settings" in status:
+        return dict(status["settings"])
+    with suppress(OSError):
+        words = os.fsdecode((PROC / str(status["pid"]) / "environ").read_bytes()).split("\0")
+        return dict(word.split("=", 1) for word in words if "=" in word)
+    return {}
+
+
+class NcclRanks:
+    """Those of some processes that have made a communicator through our library."""
+
+    def __init__(self, pids: Iterable[int]) -> None:
+        # Parents come first. A child that has just been forked still holds its parent's socket.
+        owners: dict[str, int] = {}
+        for pid in pids:
+            if name := plugin_control.control_socket(pid, _KIND):
+                owners.setdefault(name, pid)
+        self.pids = list(owners.values())
+
+    def tell(self, command: str, values: Sequence[Mapping[str, object]] = ()) -> list[Status]:
+        """Send a command to all, each with its own NAME=VALUE words.
+
+        :raises NcclFailedError: one refused, or did not answer; the later ones were not asked.
+        """
+        return [
+            _ask(pid, " ".join([command, *(f"{name}={value}" for name, value in own.items())]))
+            for pid, own in zip(self.pids, values or [{}] * len(self.pids), strict=True)
+        ]
+
+    def tell_each(self, command: str) -> list[Status]:
+        """As :meth:`tell`, but one that fails has the state `silent`, or `gone` if it has exited."""
+        return [_try(pid, command) for pid in self.pids]
+
+    @contextmanager
+    def renewed(self, every: timedelta) -> Iterator[None]:
+        """Keep their lease from running out."""
+        over = threading.Event()
+
+        def renew() -> None:
+            while not over.wait(every.total_seconds()):
+                self.tell_each("renew")
+
+        thread = threading.Thread(target=renew, name="lease", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            over.set()
+            thread.join()
+
+    def up(self, limit: timedelta) -> list[Status]:
+        """Let all continue, with new communicators if need be. Returns the statuses of those that don't."""
+        left: list[Status] = [{"pid": pid} for pid in self.pids]
+        for _ in polls(limit):
+            left = [s for old in left if (s := _try(old["pid"], "resume"))["state"] != "running"]
+            states = {status["state"] for status in left}
+            if "lost" in states or states <= {"gone"}:
+                break
+        return left
+
+    def readdress(
+        self, own: Mapping[str, str], peers: Mapping[str, str], endpoints: Mapping[str, str]
+    ) -> None:
+        """After a restore: tell NCCL and our net plugin where they and their peers are now.
+
+        The tables are those of an :class:`~cw_snapshot.snapshot.network.addresses.AddressMap`.
+        """
+        self.tell(
+            "move",
+            [{**own, **_by_port(endpoints), **{f"{old}/0": new for old, new in peers.items()}}]
+            * len(self.pids),
+        )
+        for pid in self.pids:
+            if plugin_control.ask(pid, "quiesce") is not None:
+                plugin_control.ask(pid, "resume")  # finds this node's NICs
+
+
+def _by_port(endpoints: Mapping[str, str]) -> dict[str, str]:
+    return {"/".join(old.rsplit(":", 1)): new for old, new in endpoints.items()}
+
+
+def described(statuses: Iterable[Status]) -> list[str]:
+    return [f"pid {s['pid']} is {s['state']}" + (f": {s['why'][:300]}" if s["why"] else "") for s in statuses]
+
+
+def polls(limit: timedelta) -> Iterator[None]:
+    """Paces a loop until the limit. A long wait costs few questions, and is overslept by at most a tenth."""
+    begun = time.monotonic()
+    yield
+    while (waited := time.monotonic() - begun) < limit.total_seconds():
+        time.sleep(min(max(POLL_SECONDS, waited / 10), _LONGEST_POLL_SECONDS))
+        yield
+
+
+def _try(pid: int, line: str) -> Status:
+    try:
+        return _ask(pid, line)
+    except NcclFailedError as error:
+        state = "silent" if plugin_control.control_socket(pid, _KIND) else "gone"
+        return {"pid": pid, "state": state, "why": error.fields["why"]}
+
+
+def _ask(pid: int, line: str) -> Status:
+    try:
+        answer = plugin_control.ask(pid, line, kind=_KIND)
+        if answer is None:
+            raise ValueError("it has exited")
+        return {**checked(answer), "pid": pid}
+    except CwError as error:
+        raise NcclFailedError(pid=pid, why=error.fields["why"]) from error
+    except ValueError as error:
+        raise NcclFailedError(pid=pid, why=str(error)) from error

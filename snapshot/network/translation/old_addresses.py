@@ -1,0 +1,144 @@
+"""Connections that a restored job makes later to addresses of its earlier allocation.
+
+We can't rewrite MASTER_ADDR in an environment, or an address in a variable. So an nftables table on the job's
+node redirects old addresses to new ones. Established connections already use new addresses, because their
+images were rewritten. A new address must never be translated, even if it was another node's old one.
+
+conntrack treats a connection that it picks up midstream as new, so only a SYN is redirected. The socket of a
+killed rank keeps retransmitting to its dead peer, and would get the very endpoints of its restored successor.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Literal
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel.net import conntrack, nft
+from cw_snapshot.snapshot.network.translation.route_records import Redirect
+
+EXEMPT = 0x1E
+"""Datagrams with this SO_MARK are never redirected. Common network plugins use higher bits."""
+VIEW_CHAINS = {
+    "as_dialled": "filter hook output priority -1",
+    "as_sent": "filter hook output priority 1",
+    "as_answered": "filter hook input priority -1",
+}
+"""The hooks for :func:`view_rules`."""
+
+
+class TranslationFailedError(CwError):
+    """The table that redirects old addresses to the new ones could not be created: {why}
+
+    Fix: nftables with nat is needed (kernel modules nft_nat and nf_conntrack).
+    """
+
+    code = "translation-failed"
+    exit_code = ExitCode.ABORTED
+
+
+def view_rules(ip: str, dialled: Iterable[str]) -> dict[str, str]:
+    """Rules, by chain, that give redirected connections their sockets' addresses at priority 0.
+
+    criu's lock matches those addresses there (criu/netfilter.c). Without these rules it would miss, and a
+    dumped socket would go on acknowledging data that is not in its image.
+
+    :param ip: `ip` or `ip6`.
+    """
+    ours = f"meta l4proto tcp ct status dnat ct original {ip} daddr {{ {', '.join(dialled)} }} ct direction"
+    return {
+        "as_dialled": f"{ours} original {ip} daddr set ct original {ip} daddr",
+        "as_sent": f"{ours} original {ip} daddr set ct reply {ip} saddr",
+        "as_answered": f"{ours} reply {ip} saddr set ct original {ip} daddr",
+    }
+
+
+def port_rule(ip: str, port: Redirect) -> str:
+    """The rule that redirects new connections to one port, but none that conntrack picks up midstream."""
+    match = "tcp flags & (syn | ack) == syn tcp" if port.kind == "tcp" else "udp"
+    old, new = ipaddress.ip_address(port.address), ipaddress.ip_address(port.to)
+    return f"{ip} daddr {old} {match} dport {port.port:d} dnat {ip} to {new}"
+
+
+def rules(name: str, leads: Mapping[str, str]) -> str:
+    """The nft commands that recreate the table; pure. With nothing to translate they delete it.
+
+    :param leads: the new address for each `ADDRESS`, or `KIND ADDRESS PORT`, which takes precedence.
+    """
+    lines = []
+    pairs = [
+        (ipaddress.ip_address(old), ipaddress.ip_address(new)) for old, new in leads.items() if " " not in old
+    ]
+    ports = [Redirect(w[0], w[1], int(w[2]), new) for old, new in leads.items() if len(w := old.split()) == 3]
+    for ip, version in (("ip", 4), ("ip6", 6)):
+        table = f"{ip} {name}"
+        lines += [f"add table {table}", f"delete table {table}"]
+        found = {old: new for old, new in pairs if old.version == version}
+        single = [port for port in ports if ipaddress.ip_address(port.address).version == version]
+        if not found and not single:
+            continue
+        lines.append(f"add table {table}")
+        # The priority of destination nat; nft knows its name in prerouting only (nft(8)).
+        lines.append(f"add chain {table} output {{ type nat hook output priority -100 ; policy accept ; }}")
+        lines.append(f"add rule {table} output meta l4proto udp meta mark {EXEMPT} return")
+        lines.append(f"add rule {table} output tcp flags & (syn | ack) != syn return")
+        lines += [f"add rule {table} output {port_rule(ip, port)}" for port in single]
+        lines += [
+            f"add rule {table} output {ip} daddr {old} dnat to {new}"
+            for old, new in sorted(found.items(), key=lambda item: int(item[0]))
+        ]
+        for chain, rule in view_rules(ip, sorted({*map(str, found), *(p.address for p in single)})).items():
+            lines.append(f"add chain {table} {chain} {{ type {VIEW_CHAINS[chain]} ; }}")
+            lines.append(f"add rule {table} {chain} {rule}")
+    return "\n".join(lines) + "\n"
+
+
+_PREFIX = "cw-snapshot-"
+
+
+def table_name(job: str) -> str:
+    """A job's table name, shared by its trees on a node. It is valid for nft and unique to the job."""
+    return _PREFIX + job.encode().hex()
+
+
+def jobs_with_tables() -> list[str]:
+    """The jobs for which our network namespace has a table."""
+    names = {name for _, name in nft.tables() if name.startswith(_PREFIX)}
+    found = []
+    for name in sorted(names):
+        with suppress(ValueError):
+            found.append(bytes.fromhex(name.removeprefix(_PREFIX)).decode())
+    return found
+
+
+def install(name: str, leads: Mapping[str, str]) -> None:
+    """Create the table in our network namespace, atomically replacing one from an earlier restore.
+
+    :raises TranslationFailedError: it was not made, or does not apply to all UDP flows.
+    """
+    try:
+        nft.apply(rules(name, leads))
+        conntrack.forget_datagrams({(w[1], int(w[2])) for w in map(str.split, leads) if w[0] == "udp"})
+    except (nft.NftError, conntrack.ConntrackError) as error:
+        raise TranslationFailedError(why=error) from error
+
+
+def remove(name: str) -> None:
+    """Delete the table, if there is one."""
+    install(name, {})
+
+
+def spare(port: int, kind: Literal["tcp", "udp"] = "tcp") -> None:
+    """Exempt a port from every job's table here. Call it before dialling another node's agent or worker:
+    that node's address may be one that a restored job once had."""
+    for family, name in nft.tables():
+        if name.startswith(_PREFIX):
+            # The first NAT chain that binds a connection wins, even if it changes nothing.
+            chain = f"{family} {name} spare_{kind}{port:d}"
+            with suppress(nft.NftError):  # the job has just ended
+                nft.apply(
+                    f"add chain {chain} {{ type nat hook output priority -105 ; }}\nflush chain {chain}\n"
+                    f"add rule {chain} {kind} dport {port:d} dnat to {family} daddr\n"
+                )

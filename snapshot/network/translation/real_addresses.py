@@ -1,0 +1,129 @@
+"""Where a tree's connections really lead, after earlier moves and restores."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+from collections.abc import Iterable, Mapping
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.kernel.net import conntrack
+from cw_snapshot.snapshot.network.addresses import from_words, plain, to_words
+from cw_snapshot.snapshot.network.translation import route_records
+from cw_snapshot.snapshot.network.translation.route_records import Flow
+
+_KINDS: dict[int, str] = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
+_PROTOCOLS = {kind: number for number, kind in _KINDS.items()}
+_TCP_STATES = {1: "established", 7: "closed", 10: "listening"}
+"""include/net/tcp_states.h."""
+
+
+class UntraceableConnectionError(CwError):
+    """The connection from {flow.local}:{flow.local_port} to {flow.remote}:{flow.remote_port} can't be
+    followed through this node's NAT: {why}.
+
+    Fix: exempt it from the NAT rule that `conntrack -L` shows, or wait until the job has closed it.
+    """
+
+    code = "untraceable-connection"
+    exit_code = ExitCode.ABORTED
+
+
+def ends(flow: Flow) -> conntrack.Ends:
+    """The source and destination of its outgoing packets."""
+    return ip_address(flow.local), flow.local_port, ip_address(flow.remote), flow.remote_port
+
+
+def across_nat(flow: Flow, *, incoming: bool = False) -> Flow:
+    """A socket's connection as it is beyond this node's NAT; with `incoming`, the other way round.
+
+    :raises UntraceableConnectionError: the kernel does not tell.
+    """
+    try:
+        if incoming:
+            found = conntrack.answers(_PROTOCOLS[flow.kind], conntrack.reverse(ends(flow)))
+        else:
+            found = conntrack.reverse(conntrack.answers(_PROTOCOLS[flow.kind], ends(flow)))
+    except conntrack.ConntrackError as error:
+        raise UntraceableConnectionError(flow=flow, why=error) from error
+    return Flow(flow.kind, str(found[0]), found[1], str(found[2]), found[3])
+
+
+class Wire:
+    """Resolves the connections of the tree that a process belongs to."""
+
+    def __init__(self, pid: int) -> None:
+        record = route_records.of_process(pid)
+        self.translates = not record.empty
+        """Whether a move has left the tree with a table."""
+        self._flows = dict(record.flows)
+        self._aliases = {alias[:3]: alias.to for alias in record.aliases}
+
+    def remote(self, flow: Flow) -> str:
+        """The address to which a socket's packets really go."""
+        if flow in self._flows:
+            return self._flows[flow]
+        beyond = across_nat(flow)
+        # NAT that changes more than the remote address is not ours.
+        remote = beyond.remote if beyond.to(flow.remote) == flow else flow.remote
+        return self._aliases.get((flow.kind, remote, flow.remote_port), remote)
+
+
+def flow_of(told: Mapping[str, Any]) -> Flow:
+    """Parse a TCP or UDP socket of :func:`on_the_wire`. Without a peer, its remote port is 0."""
+    local, _, local_port = told["local"].rpartition(":")
+    remote, _, remote_port = told["remote"].rpartition(":")
+    return Flow(told["kind"], local, int(local_port), remote, int(remote_port or 0))
+
+
+def resolved(sockets: Iterable[Mapping[str, Any]], root_pid: int) -> list[dict[str, Any]]:
+    """A running tree's sockets, in the form of :func:`on_the_wire`, with their real remote addresses."""
+    wire, found = Wire(root_pid), [dict(told) for told in sockets]
+    for told in found:
+        if told["kind"] in _PROTOCOLS and (flow := flow_of(told)).remote_port:
+            told["remote"] = f"{wire.remote(flow)}:{flow.remote_port}"
+    return found
+
+
+def as_dumped(folder: Path) -> Path:
+    """The folder in which :func:`on_the_wire` keeps the original files.img if it changes anything."""
+    return folder.with_name(f"{folder.name}.as-dumped")
+
+
+def on_the_wire(folder: Path, root_pid: int) -> list[dict[str, Any]]:
+    """Rewrite the remote addresses in a tree's fresh images to the real ones. Call it once for each dump.
+
+    :returns: its TCP and UDP sockets, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes them.
+    :raises UntraceableConnectionError: nothing changed.
+    """
+    wire, found, changed = Wire(root_pid), [], False
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    for isk in (entry.isk for entry in entries if entry.HasField("isk")):
+        local, seen = from_words(isk.src_addr), from_words(isk.dst_addr)
+        if local is None or (kind := _KINDS.get(isk.proto)) is None:
+            continue
+        state = _TCP_STATES.get(isk.state, str(isk.state)) if kind == "tcp" else ""
+        told = {"kind": kind, "state": state, "local": f"{plain(local)}:{isk.src_port}", "remote": ""}
+        if seen is not None and isk.dst_port:
+            flow = Flow(kind, str(plain(local)), isk.src_port, str(plain(seen)), isk.dst_port)
+            real = wire.remote(flow)
+            told["remote"] = f"{real}:{isk.dst_port}"
+            if real != flow.remote:
+                isk.dst_addr[:] = to_words(ip_address(real if plain(seen) == seen else f"::ffff:{real}"))
+                changed = True
+        found.append(told)
+    if changed:
+        as_dumped(folder).mkdir(mode=0o700, exist_ok=True)
+        shutil.copy(folder / "files.img", as_dumped(folder))
+        images.store(folder / "files.img", entries)
+    return found
+
+
+def settle(folder: Path, root_pid: int) -> None:
+    """Give a take's images real addresses if the job has moved, so that no restore needs its history."""
+    if Wire(root_pid).translates:
+        on_the_wire(folder, root_pid)

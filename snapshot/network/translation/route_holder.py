@@ -1,0 +1,89 @@
+"""Starting and talking to cw-routes (criu_cow_c/tools/routes.c), which holds one tree's tables."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import subprocess
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from cw_snapshot.snapshot.kernel.net import nft
+from cw_snapshot.snapshot.native import program, with_library
+from cw_snapshot.snapshot.network.translation import route_records, route_rules
+from cw_snapshot.snapshot.network.translation.route_records import Record
+
+_ANSWER_SECONDS = 15
+"""Longer than cw-routes waits for another client."""
+
+
+class Holder:
+    """The holder for a tree's folder, which the caller has locked. Raises OSError and NftError."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._socket = folder / "socket"
+        self.table = f"cw-routes-{folder.name.partition('-')[2]}"
+        self._owned = f"{self.table}-held"
+
+    def runs(self) -> bool:
+        with socket.socket(socket.AF_UNIX) as client:
+            client.setblocking(False)
+            try:
+                with suppress(BlockingIOError):
+                    client.connect(str(self._socket))
+            except (FileNotFoundError, ConnectionError):
+                return False
+        return True
+
+    def start(self) -> None:
+        """Start it unless it runs."""
+        if self.runs():
+            return
+        self._socket.unlink(missing_ok=True)
+        with socket.socket(socket.AF_UNIX) as listener, ExitStack() as opened:
+            listener.bind(str(self._socket))
+            listener.listen()
+            fds = [listener.fileno()]
+            for pid in (route_records.init_of(self._folder), os.getpid()):
+                fds.append(os.pidfd_open(pid))
+                opened.callback(os.close, fds[-1])
+            command = [program("cw-routes"), self.table, str(self._folder), *map(str, fds)]
+            command = with_library("libnftables.so.1", command)
+            done = subprocess.run(
+                command, pass_fds=fds, env={}, capture_output=True, text=True, errors="replace", check=False
+            )
+        if done.returncode:
+            raise OSError(done.stderr.strip() or f"cw-routes: exit status {done.returncode}")
+
+    def _ask(self, commands: str) -> bool:
+        """Whether it has applied them."""
+        with suppress(FileNotFoundError, ConnectionError), socket.socket(socket.AF_UNIX) as client:
+            client.settimeout(_ANSWER_SECONDS)
+            client.connect(str(self._socket))
+            client.sendall(commands.encode() + b"\0", socket.MSG_NOSIGNAL)
+            return client.recv(64) == b"ok"
+        return False
+
+    def install(self, record: Record) -> None:
+        """Make both tables match a record. Where owned tables don't exist, the plain one does the work."""
+        # One at a time: a packet can slip between the old and new chains of a table that is replaced.
+        if not self._ask(route_rules.rules(self._owned, record, owned=True)):
+            self._ask(f"delete table inet {self._owned}\n")
+        if not self._ask(plain := route_rules.rules(self.table, record)):
+            nft.apply(plain)
+
+    def mend(self, record: Record) -> None:
+        """Bring back a holder that was killed or a table that was flushed, without touching the other."""
+        if not self.runs():
+            self.start()
+            self._ask(route_rules.rules(self._owned, record, owned=True))
+        if ("inet", self.table) not in nft.tables():
+            nft.apply(route_rules.rules(self.table, record))
+
+    def remove(self) -> None:
+        """Remove the tables, the holder and the folder."""
+        self.install(Record())
+        self._ask("")
+        shutil.rmtree(self._folder, ignore_errors=True)

@@ -1,0 +1,249 @@
+"""Findings about GPU use that prevents a take.
+
+Sources: NVIDIA/cuda-checkpoint's README and issues, and users' measurements with drivers 580 and 595; we have
+not seen a real driver ourselves (docs/guides/gpu.md).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.gpu import forks
+from cw_snapshot.snapshot.gpu.access import may_open
+from cw_snapshot.snapshot.gpu.backend import Needs
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.gpu.environment import breaks_a_restore
+from cw_snapshot.snapshot.gpu.inventory import Gpu
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.memory.shadows.memory_watch import reserve
+from cw_snapshot.snapshot.metadata import describe
+from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE, ProcessFacts
+
+_NCCL_THREADS = ("pt_nccl", "NCCL")
+_UVM = "/dev/nvidia-uvm"
+_ONE_GPU = re.compile(r"/dev/nvidia\d+")
+_IPC = "/dev/shm/cuda.shm."
+"""libcuda makes such a file for events and memory shared by several processes; NCCL's have one too."""
+_HEARTBEAT = "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"
+_HEARTBEAT_SECONDS = 480
+"""torch's default (torch/csrc/distributed/c10d/ProcessGroupNCCL.cpp)."""
+_CALL_SECONDS = 600
+"""torch's default timeout of an NCCL call, whose clock starts before the call waits for a take."""
+_START = "start the job with `cw-snapshot run --gpu`, or with the variables that docs/guides/gpu.md names"
+_BYSTANDER = (
+    "end processes that only monitor the GPUs; if one has inherited the files from such a process, start it "
+    "with `spawn` or `forkserver`"
+)
+_COPY_BYTES_PER_SECOND = 1e9
+"""The slowest rate that users report."""
+_BYTES_PER_TABLE_BYTE = 512
+"""A 4 KiB page has an entry of 8 bytes, in the process and again in its shadow."""
+
+
+def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
+    return Finding(code, Severity.REFUSAL, what, evidence, fix)
+
+
+def findings(facts: Sequence[ProcessFacts], gpus: Sequence[Gpu], rewritable: int = 0) -> list[Finding]:
+    """Findings about known failures of processes that use GPUs.
+
+    :param gpus: the job's own, with its own memory.
+    :param rewritable: bytes of host memory that the job may rewrite while its snapshot is stored.
+    """
+    pids = CudaBackend.find(facts)
+    using = [one for one in facts if one.member.pid in pids]
+    copied = sum(gpu.used for gpu in gpus)
+    found = [finding for one in using for finding in _about_process(one, gpus, copied)]
+    found += [
+        _refuse(
+            "gpu-mig",
+            "the driver can't checkpoint processes on a partitioned GPU (MIG)",
+            gpu.uuid,
+            "disable MIG",
+        )
+        for gpu in gpus
+        if gpu.mig and (gpu.pids is None or gpu.pids)
+    ]
+    if using and (server := mps_server(pids, serves=lambda server: _may_serve(server, gpus))):
+        found.append(
+            _refuse(
+                "gpu-mps",
+                "MPS runs on the job's GPUs, and the driver can't checkpoint its clients",
+                f"pid {server} (nvidia-cuda-mps)",
+                "stop it (`echo quit | nvidia-cuda-mps-control`) and restart the job; use `--force` if the"
+                " job is not a client",
+            )
+        )
+    if pids and copied:
+        found.append(about_memory(copied, rewritable, cgroups.memory_of(pids)))
+    found.append(
+        Finding(
+            GPU_CODE + "-untested",
+            Severity.WARNING,
+            "GPU support was tested with a stand-in for the driver only; the job may be lost",
+            fix="keep an earlier snapshot or a checkpoint of the job's own",
+        )
+    )
+    return found
+
+
+def about_driver() -> Iterator[Finding]:
+    """Check whether the driver can checkpoint at all."""
+    why, fix = CudaBackend.lacking(Needs.CHECKPOINTS)
+    if why:
+        yield _refuse("gpu-driver", "the driver can't checkpoint processes", why, fix)
+
+
+def bystanders(facts: Sequence[ProcessFacts], pids: Collection[int]) -> list[Finding]:
+    """Findings about device files that the driver won't close, because it does not know these processes.
+
+    :param pids: processes that have a GPU open but don't use CUDA.
+    """
+    using = CudaBackend.find(facts)
+    found = []
+    for one in facts:
+        if one.member.pid not in pids:
+            continue
+        parent = int(one.status.get("PPid", 0))
+        forked = parent in using and parent not in pids
+        found.append(
+            _refuse(
+                "gpu-inherited",
+                "a process has a GPU's device files open and does not use CUDA; criu can't dump them",
+                f"pid {one.member.pid} ({one.comm})" + (f", a child of pid {parent}" if forked else ""),
+                forks.fix_for(one) if forked else _BYSTANDER,
+            )
+        )
+    return found
+
+
+def _about_process(one: ProcessFacts, gpus: Sequence[Gpu], copied: int) -> Iterator[Finding]:
+    who = f"pid {one.member.pid} ({one.comm})"
+    names = set()
+    with suppress(procfs.ProcessGoneError):
+        names = {procfs.read_stat(tid).comm for tid in procfs.thread_ids(one.member.pid)}
+    shared = [m.name for m in one.mappings if m.name.startswith("/dev/shm/nccl-")]
+    if evidence := [name for name in names if name.startswith(_NCCL_THREADS)] + shared:
+        yield _refuse(
+            "nccl",
+            "the job has an NCCL communicator, which no driver can checkpoint",
+            f"{who} {evidence[0]}",
+            "start the job with `cw-snapshot run --gpu`, whose library takes communicators down. That needs "
+            "NCCL as a shared library, and agents of this version",
+        )
+    environment = _environment(one.member.pid)
+    if any(name.startswith("pt_nccl") for name in names):
+        yield from _about_watchdog(environment, who, copied)
+    if any("/libnccl.so" in m.name for m in one.mappings) and (wrong := breaks_a_restore(environment)):
+        yield Finding(
+            "nccl-environment",
+            Severity.WARNING,
+            "if the process uses NCCL after a restore, it may hang or mix up its data",
+            f"{who} {', '.join(wrong)}",
+            _START,
+        )
+    if ipc := [name for name in one.files if name.startswith(_IPC)]:
+        yield _refuse(
+            "cuda-ipc",
+            "the process shares GPU memory or events with others, which the driver can't checkpoint",
+            f"{who} {ipc[0]}",
+            "don't pass CUDA tensors to other processes",
+        )
+    # Each context has one of its own.
+    if (mapped := sum(m.name == _UVM for m in one.mappings)) > (contexts := _contexts(one, gpus)):
+        yield _refuse(
+            "managed-memory",
+            "the job seems to use managed memory, which the driver can't checkpoint",
+            f"{who} maps {_UVM} {mapped} times; GPUs in use: {contexts}",
+            "allocate with cudaMalloc; optimizers named paged use managed memory",
+        )
+
+
+def _contexts(one: ProcessFacts, gpus: Sequence[Gpu]) -> int:
+    """On how many GPUs a process works. The files only give a bound: CUDA opens idle GPUs too."""
+    if any(gpu.pids for gpu in gpus):
+        return max(1, sum(one.member.pid in (gpu.pids or ()) for gpu in gpus))
+    return max(1, len(set(filter(_ONE_GPU.fullmatch, one.files))))
+
+
+def _environment(pid: int) -> dict[str, str]:
+    """The environment that a process started with."""
+    words = describe.words(procfs.PROC / str(pid) / "environ")
+    return dict(word.split("=", 1) for word in words if "=" in word)
+
+
+def _about_watchdog(environment: Mapping[str, str], who: str, copied: int) -> Iterator[Finding]:
+    """torch kills a process whose watchdog makes no progress, and in a take none of its threads does."""
+    told = environment.get(_HEARTBEAT, "")
+    limit = int(told) if told.isdigit() else _HEARTBEAT_SECONDS
+    pause = 2 * copied / _COPY_BYTES_PER_SECOND
+    if environment.get("TORCH_NCCL_ENABLE_MONITORING") != "0" and pause > limit:
+        yield Finding(
+            "gpu-watchdog",
+            Severity.WARNING,
+            f"torch may kill the process after the pause, which can last {pause:.0f} s",
+            f"{who} {_HEARTBEAT} is {limit}",
+            _START,
+        )
+    elif pause > _CALL_SECONDS:
+        yield Finding(
+            "gpu-watchdog",
+            Severity.WARNING,
+            f"torch counts the pause, which can last {pause:.0f} s, towards an NCCL call's timeout",
+            f"{who} the default is {_CALL_SECONDS} s",
+            "pass a longer `timeout` to init_process_group and new_group",
+        )
+
+
+def _may_serve(server: int, gpus: Sequence[Gpu]) -> bool:
+    """A server has memory on its clients' GPUs, so a job that is alone on its own is no client."""
+    doubtful = [gpu for gpu in gpus if gpu.pids is None or (gpu.pids and gpu.shared)]
+    return bool(doubtful) and any(
+        gpu.uuid == its.uuid for its in may_open([server], CudaBackend.inventory()) for gpu in doubtful
+    )
+
+
+def mps_server(
+    clients: Sequence[int], processes: Path = procfs.PROC, serves: Callable[[int], bool] = bool
+) -> int | None:
+    """Pid of an MPS server, or of the daemon that starts one. We can't see which processes are its clients.
+
+    :param clients: pids of the job. Anybody can take the name, so only root and the job's users count.
+    :param serves: whether the server with this pid may have the job among its clients.
+    """
+
+    def user(process: Path) -> bytes | None:
+        with suppress(OSError, IndexError):
+            return (process / "status").read_bytes().partition(b"\nUid:")[2].split()[0]
+        return None
+
+    users = {b"0", *(user(processes / str(pid)) for pid in clients)} - {None}
+    for path in processes.glob("[0-9]*/comm"):
+        with suppress(OSError):
+            named = path.read_bytes().startswith(b"nvidia-cuda-mps")
+            if named and user(path.parent) in users and serves(int(path.parent.name)):
+                return int(path.parent.name)
+    return None
+
+
+def about_memory(copied: int, rewritable: int, groups: Sequence[cgroups.MemoryGroup]) -> Finding:
+    """Whether the GPU memory fits into the host's. The driver copies all of it into the processes at once;
+    their shadows share that copy, and free it as it is stored."""
+    needed = copied + 2 * copied // _BYTES_PER_TABLE_BYTE
+    left = min(group.headroom - reserve(group) for group in groups)
+    evidence = f"up to {needed >> 20} MiB are needed, {left >> 20} MiB are left"
+    fix = "raise the job's memory limit, or free memory elsewhere"
+    if needed > left:
+        what = "the job's GPU memory does not fit into the host memory that is left"
+        return _refuse("gpu-host-memory", what, evidence, fix)
+    what = "the job's GPU memory fits into host memory"
+    # With memory.oom.group the pause is longer instead, and shadow_budget.py says so.
+    if any(needed + rewritable > group.headroom - reserve(group) for group in groups if not group.kills_all):
+        what += ", but the snapshot may be lost if the job rewrites its other memory faster than we store"
+        evidence += f"; other memory {rewritable >> 20} MiB"
+        return Finding("gpu-memory-tight", Severity.WARNING, what, evidence, fix)
+    return Finding("gpu-memory-fits", Severity.OK, what, evidence)

@@ -1,0 +1,94 @@
+"""Findings about a job whose communicators libcwnccl.so takes down: before that, and as proof afterwards."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.gpu import forks
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.network.nccl.control import Status
+from cw_snapshot.snapshot.preflight.gpu import nccl_settings
+from cw_snapshot.snapshot.preflight.job import socket_findings
+
+_GO_WITH_THEM = {"nccl", "cuda-ipc"}
+_CONNECTIONS = "too-many-connections"
+_STAYING_THREADS = ("NCCL BootstrapR", "NCCL IbAsync")
+"""The root of a new unique id (NCCL's bootstrap.cc), and the thread that waits for a device's events
+(transport/net_ib), which our verbs library keeps away from the device."""
+_HIDDEN = "a library may reach NCCL past libcwnccl.so; docs/guides/gpu.md says how to start vLLM"
+_TRACES = {
+    "/dev/shm/nccl-": ("nccl", "NCCL's shared memory is still in use", _HIDDEN),
+    "/dev/shm/cuda.shm.": (
+        "cuda-ipc",
+        "GPU memory or events are shared outside NCCL",
+        "turn off custom all-reduce and symmetric memory, and pass no CUDA tensors to other processes",
+    ),
+    "/dev/infiniband/": (
+        "uverbs",
+        "an RDMA device is still open",
+        "start the job with `run --gpu` and without NCCL_IB_DISABLE=0; keep other libraries on TCP "
+        "(UCX_TLS=tcp,self,sysv)",
+    ),
+}
+
+
+def before(findings: Sequence[Finding], statuses: Sequence[Status]) -> list[Finding]:
+    """A tree's findings without those that should go with its communicators, and with the library's own."""
+    going = {s["pid"]: _GO_WITH_THEM | ({"uverbs"} if s["verbs"] else set()) for s in statuses}
+
+    def goes(finding: Finding) -> bool:
+        pid = re.match(r"pid (\d+)", finding.evidence)
+        mine = going.get(int(pid[1]), ()) if pid else ()
+        return finding.code in mine or (finding.code == _CONNECTIONS and bool(statuses))
+
+    what = "the job uses a part of NCCL that can't be recreated"
+    fix = (
+        "run it without CUDA graphs around collectives, symmetric memory and NCCL's device API; "
+        "docs/internals/nccl-library.md explains the other reasons"
+    )
+    refused = [
+        Finding("nccl-feature", Severity.REFUSAL, what, f"pid {s['pid']} {str(name)[:100]}", fix)
+        for s in statuses
+        for name in s["refusals"]
+    ]
+    return [*refused, *nccl_settings.findings(statuses), *(one for one in findings if not goes(one))]
+
+
+def about_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Finding]:
+    """:param avoided: the paths that are dead.
+    :param unchecked: the members whose agents can't test theirs."""
+    if avoided:
+        what = "NCCL's first NIC does not connect all nodes, so its ranks meet over another"
+        yield Finding("nccl-nic", Severity.WARNING, what, "; ".join(avoided), "repair the link")
+    if unchecked:
+        what = "NCCL's first NIC was not tested on all nodes; a take while it is dead ends the job"
+        yield Finding("nccl-nic", Severity.WARNING, what, ", ".join(unchecked), "upgrade their agents")
+
+
+def left(tree: Tree) -> list[Finding]:
+    """Refusals for all that should have gone with the communicators."""
+    facts = forks.settled(tree)
+    found = [f for f in socket_findings.findings(tree, facts) if f.code == _CONNECTIONS]
+    for one in facts:
+        who = f"pid {one.member.pid} ({one.comm})"
+        for name in sorted({*one.files, *(mapping.name for mapping in one.mappings)}):
+            found += [
+                Finding(code, Severity.REFUSAL, what, f"{who} {name}", fix)
+                for start, (code, what, fix) in _TRACES.items()
+                if name.startswith(start)
+            ]
+        threads: list[int] = []
+        with suppress(procfs.ProcessGoneError):  # such as a data loader's worker at the end of an epoch
+            threads = procfs.thread_ids(one.member.pid)
+        for tid in threads:
+            with suppress(procfs.ProcessGoneError):
+                name = procfs.read_stat(tid).comm
+                if name.startswith("NCCL") and not name.startswith(_STAYING_THREADS):
+                    what = "a thread of NCCL still runs"
+                    fix = "start the job with NCCL_RAS_ENABLE=0" if name.startswith("NCCL RAS") else _HIDDEN
+                    found.append(Finding("nccl", Severity.REFUSAL, what, f"{who} {name}", fix))
+    return found

@@ -1,0 +1,138 @@
+"""Findings about settings with which NCCL's communicators would not come back as they were."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import PurePosixPath
+from typing import BinaryIO
+
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.network.nccl.control import Status, settings_of
+
+_FORGETS_ITS_PLUGIN = range(22700, 23003)
+"""With its last communicator it unloads the net plugin, and then knows only the usual name (plugin/net.cc).
+Tuners and profilers are looked up anew by their variables."""
+_UNLOADS_BY_DEFAULT = 22800
+_USUAL_PLUGIN = "libnccl-net.so"
+_RELEASE = re.compile(rb"NCCL version (\d)\.(\d\d?)\.(\d\d?)[^\0 ]{0,20}\+cuda")
+"""VERSION_STRING in NCCL's init.cc."""
+_BLOCK, _OVERLAP, _MOST_BLOCKS = 4 << 20, 64, 256
+_POSITIVE = re.compile(r"\s*\+?(0x)?0*[1-9]")
+"""How a value begins that NCCL reads as above 0 (strtoll(3))."""
+
+
+def findings(statuses: Sequence[Status]) -> Iterator[Finding]:
+    releases: dict[tuple[str, int], int] = {}
+    for status in statuses:
+        who, settings = f"pid {status['pid']}", settings_of(status)
+        with suppress(procfs.ProcessGoneError):
+            if plugin := _lost_plugin(status, settings, releases):
+                yield Finding(
+                    "nccl-plugin",
+                    Severity.REFUSAL,
+                    "this NCCL forgets its net plugin with its last communicator: after a take the job would "
+                    "fail, or go on over another network",
+                    f"{who} {plugin[:100]}",
+                    "start the job again with NCCL_NET_PLUGIN_REF_COUNT=1, which `--gpu` sets unless you "
+                    "have, or with NCCL 2.30.3 or newer",
+                )
+        if any(comm["size"] > 1 for comm in status["comms"]) and (why := _why_unconnected(status, settings)):
+            yield Finding(
+                "nccl-connect",
+                Severity.WARNING,
+                "after a take NCCL connects ranks in their first calls, which block: the pause is longer "
+                "than reported, and ranks that also wait for each other in other ways may hang",
+                f"{who} {why}",
+                "start the job with this version's `--gpu`, which sets NCCL_RUNTIME_CONNECT=0 unless you "
+                "have set it",
+            )
+
+
+def at_a_start(environment: Mapping[str, str]) -> Iterator[Finding]:
+    """The job has no NCCL yet whose version we could ask for."""
+    name = "NCCL_NET_PLUGIN_REF_COUNT"
+    if _names(environment.get("NCCL_NET_PLUGIN", "")) and not _POSITIVE.match(environment.get(name, "")):
+        what = "NCCL 2.28 and 2.29 would forget the job's net plugin, so with them every take is refused"
+        evidence = f"{name} is {environment.get(name, '')[:20] or 'unset'}"
+        yield Finding("nccl-plugin", Severity.WARNING, what, evidence, f"start the job with {name}=1")
+
+
+def _why_unconnected(status: Status, settings: Mapping[str, str]) -> str:
+    if not status.get("connects"):
+        return "has an older libcwnccl.so"
+    value = settings.get("NCCL_RUNTIME_CONNECT", "")
+    return f"NCCL_RUNTIME_CONNECT is {value[:20] or 'unset'}" if not value or _POSITIVE.match(value) else ""
+
+
+def _lost_plugin(status: Status, settings: Mapping[str, str], releases: dict[tuple[str, int], int]) -> str:
+    """The file of the net plugin that a process would lose, if any.
+
+    :param releases: of the NCCL files that were read, by device and inode.
+    """
+    count = settings.get("NCCL_NET_PLUGIN_REF_COUNT", "")
+    if _POSITIVE.match(count):
+        return ""
+    pid = status["pid"]
+    files = {PurePosixPath(m.name.removesuffix(" (deleted)")): m for m in procfs.mappings(pid) if m.inode}
+    if "settings" not in status and "NCCL_NET_PLUGIN" not in settings:
+        plugin = _plugin_named_later(pid, files, settings)
+    else:
+        plugin = _named_plugin(files, settings.get("NCCL_NET_PLUGIN", ""))
+    if not plugin:
+        return ""
+    release = status.get("release", 0)
+    for path, mapping in files.items():
+        if not release and path.name.startswith("libnccl.so"):
+            key = mapping.device, mapping.inode
+            release = releases[key] = releases[key] if key in releases else _release_of(pid, mapping)
+    # If the release is unknown, it may be one of those.
+    loses = not release or (release in _FORGETS_ITS_PLUGIN and (count or release >= _UNLOADS_BY_DEFAULT))
+    return plugin if loses else ""
+
+
+def _names(variable: str) -> list[str]:
+    """Of the plugins in NCCL_NET_PLUGIN that NCCL would not find again."""
+    named = (name for name in variable.split(",") if name.lower() not in ("", "none", _USUAL_PLUGIN))
+    return [PurePosixPath(name).name for name in named]
+
+
+def _named_plugin(files: Collection[PurePosixPath], variable: str) -> str:
+    names = _names(variable)
+    return next((str(path) for path in files if names and path.name.startswith(("libnccl-net", *names))), "")
+
+
+def _plugin_named_later(pid: int, files: Collection[PurePosixPath], settings: Mapping[str, str]) -> str:
+    """The job or nccl.conf must have named a plugin that is loaded, unless it has the usual name too."""
+    others = [settings.get(f"NCCL_{kind}_PLUGIN", "") for kind in ("PROFILER", "TUNER")]
+    for path in files:
+        if not path.name.startswith("libnccl-net") or any(other.endswith(path.name) for other in others):
+            continue
+        if not os.path.lexists(f"{procfs.PROC}/{pid}/root{path.with_name(_USUAL_PLUGIN)}"):
+            return str(path)
+    return ""
+
+
+def _release_of(pid: int, mapping: procfs.Mapping) -> int:
+    path = procfs.PROC / str(pid) / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
+    with suppress(OSError):
+        # Not by its name, which may be another file's by now. A job can map a device too.
+        if path.is_file():
+            with path.open("rb") as file:
+                return release_in(file)
+    return 0
+
+
+def release_in(library: BinaryIO) -> int:
+    """As ncclGetVersion counts; 0 if the file does not say."""
+    tail = b""
+    for _ in range(_MOST_BLOCKS):
+        if not (block := library.read(_BLOCK)):
+            break
+        if found := _RELEASE.search(tail + block):
+            return int(found[1]) * 10000 + int(found[2]) * 100 + int(found[3])
+        tail = block[-_OVERLAP:]
+    return 0

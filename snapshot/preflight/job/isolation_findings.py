@@ -1,0 +1,190 @@
+"""The surroundings of a job that criu can't capture: namespaces, root folders, and parents that watch it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+
+from cw_snapshot.snapshot.containers import namespaces, preflight_checks
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import freezer, procfs
+from cw_snapshot.snapshot.kernel.architecture import call_number
+from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.metadata import platform_info
+
+FROZEN_CODE = "frozen-cgroup"
+
+_NAMESPACES = {
+    "mnt": "mount",
+    "net": "network",
+    "pid": "pid",
+    "user": "user",
+    "uts": "uts",
+    "ipc": "ipc",
+}
+
+_WAIT4, _WAITID = call_number("wait4"), call_number("waitid")
+# Flags of linux/wait.h.
+_WUNTRACED = 2
+"""WSTOPPED has the same value."""
+_P_PID = 1
+
+
+def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
+    return Finding(code, Severity.REFUSAL, what, evidence, fix)
+
+
+def findings(tree: Tree, *, contained: bool = False) -> Iterator[Finding]:
+    """Findings about the places of a tree's processes. Those that exit meanwhile are left out.
+
+    :param contained: the tree is in a container, and we are outside.
+    """
+    gone = (ProcessGoneError, PermissionError, FileNotFoundError, ProcessLookupError)
+    yield from _about_freezers(tree)
+    yield from _about_seccomp(tree)
+    with suppress(*gone):
+        if contained and (obstacles := preflight_checks.obstacles(tree.root.pid)):
+            yield from obstacles
+            return
+        if not contained and (why := _why_foreign(tree.root)):
+            yield namespaces.refusal(tree.root.pid, why)
+            return
+    if not contained:
+        with suppress(*gone):
+            yield from _about_init(tree.root)
+        with suppress(*gone):
+            yield from _about_mounts(tree.root)
+    with suppress(*gone):
+        yield from _about_parent(tree.root)
+    with suppress(*gone):
+        root = {kind: procfs.namespace(tree.root.pid, kind) for kind in _NAMESPACES}
+        for member in tree.living:
+            with suppress(*gone):
+                yield from _about_namespaces(member, root)
+
+
+def _who(pid: int) -> str:
+    return f"pid {pid} ({procfs.read_stat(pid).comm})"
+
+
+def _about_namespaces(member: Member, root: dict[str, int]) -> Iterator[Finding]:
+    differing = [
+        name for kind, name in _NAMESPACES.items() if procfs.namespace(member.pid, kind) != root[kind]
+    ]
+    if differing:
+        yield _refuse(
+            "other-namespace",
+            f"a process of the job lives in another {' and '.join(differing)} namespace than its root, "
+            "which would be lost",
+            _who(member.pid),
+            "wait for it to exit, or start it without unshare, containers and sandboxes",
+        )
+    folder = os.readlink(PROC / str(member.pid) / "root")
+    if folder != "/":
+        yield _refuse(
+            "chroot",
+            "a process of the job has a root folder of its own",
+            f"{_who(member.pid)} root -> {folder}",
+            "start the job without chroot",
+        )
+
+
+def _about_freezers(tree: Tree) -> Iterator[Finding]:
+    for group in freezer.frozen_groups([member.pid for member in tree.living]):
+        yield _refuse(
+            FROZEN_CODE,
+            "the job's cgroup is frozen, so its tasks can't be stopped, even with `--force`",
+            str(group.folder),
+            "thaw it with the tool that froze it (`systemctl thaw`, `podman unpause`, `docker unpause`, "
+            f"`scontrol resume`), or with `{group.thaw}`",
+        )
+
+
+def _about_seccomp(tree: Tree) -> Iterator[Finding]:
+    """criu suspends a filter only if a task has one, as those of `run` do; the shadow maker always does."""
+
+    def filtered(member: Member) -> bool:
+        with suppress(ProcessGoneError):
+            return procfs.status(member.pid).get("Seccomp", "0") != "0"
+        return False
+
+    for finding in platform_info.about_seccomp():
+        if any(map(filtered, tree.living)):
+            yield finding
+        else:
+            what = "cw-snapshot runs under a seccomp filter: no shadows, so all memory is read in the pause"
+            yield replace(finding, severity=Severity.WARNING, what=what)
+
+
+def _why_foreign(root: Member) -> str | None:
+    try:
+        users, mounts = namespaces.UserNamespace(root.pid), namespaces.MountNamespace(root.pid)
+        return users.why_foreign() or mounts.why_foreign()
+    except PermissionError:
+        return "we may not read its mount namespace (no CAP_SYS_PTRACE, or a security module forbids it)"
+
+
+def _about_init(root: Member) -> Iterator[Finding]:
+    if root.ns_pid == 1:
+        yield _refuse(
+            "namespace-init",
+            "the job's root is pid 1 of a pid namespace, which a restore can't recreate",
+            _who(root.pid),
+            "name a process below it, or start the job with `cw-snapshot run`",
+        )
+
+
+def _about_mounts(root: Member) -> Iterator[Finding]:
+    parent = procfs.read_stat(root.pid).ppid
+    others = {procfs.namespace(os.getpid(), "mnt")}
+    with suppress(ProcessGoneError, PermissionError):  # a parent that we can't read vouches for nothing
+        others.add(procfs.namespace(parent, "mnt"))
+    if procfs.namespace(root.pid, "mnt") not in others:
+        yield _refuse(
+            "own-mounts",
+            "the job's root has a mount namespace of its own, whose mounts would be lost",
+            _who(root.pid),
+            "start it with `cw-snapshot run`, without `unshare --mount` or a container around it, or run "
+            "cw-snapshot inside of the container",
+        )
+
+
+def _about_parent(root: Member) -> Iterator[Finding]:
+    """If the job runs in the foreground of a shell with job control, the shell sees it stop and continues
+    without it."""
+    parent = procfs.read_stat(root.pid).ppid
+    # When it waits for this very command, the job is not in its foreground.
+    if not parent or parent in procfs.ancestors(os.getpid()):
+        return
+    numbers = {int(n) for n in procfs.status(root.pid)["NSpid"].split()}
+    for tid in procfs.thread_ids(parent):
+        with suppress(OSError):
+            call = (PROC / str(parent) / "task" / str(tid) / "syscall").read_text()
+            if waits_for_stops(call, numbers):
+                yield _refuse(
+                    "watching-parent",
+                    "the job's parent waits for it to stop (a shell with job control, for one), and would "
+                    "continue without it",
+                    f"{_who(parent)} thread {tid}, parent of {_who(root.pid)}",
+                    "start the job with `cw-snapshot run`, or with `setsid` and `&`",
+                )
+                return
+
+
+def waits_for_stops(call: str, pids: set[int]) -> bool:
+    """Whether a blocked system call, as /proc/PID/syscall shows it, is one that returns when a child
+    with one of `pids` stops."""
+    words = call.split()
+    if len(words) < 7 or not words[0].isdigit():
+        return False  # it runs
+    number, args = int(words[0]), [int(word, 16) for word in words[1:7]]
+    if number == _WAIT4:
+        chosen, one, options = args[0] & 0xFFFFFFFF, args[0] >> 31 & 1 == 0 and args[0] != 0, args[2]
+    elif number == _WAITID:
+        chosen, one, options = args[1] & 0xFFFFFFFF, args[0] & 0xFFFFFFFF == _P_PID, args[3]
+    else:
+        return False
+    return bool(options & _WUNTRACED) and (not one or chosen in pids)

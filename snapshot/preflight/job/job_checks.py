@@ -1,0 +1,209 @@
+"""Reasons why this job can't be snapshotted, found from /proc before anything is stopped.
+
+Sources: research on process shapes with criu 4.1 and 4.2, and the upstream issues named beside
+each rule.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import timedelta
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.containers import preflight_checks, stdio
+from cw_snapshot.snapshot.cost.predict import JobFacts
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.descriptors import live_findings as descriptors
+from cw_snapshot.snapshot.descriptors import pipes
+from cw_snapshot.snapshot.files import contents as carried_files
+from cw_snapshot.snapshot.files.special import deleted_links as linked_files
+from cw_snapshot.snapshot.files.special import lost_state, terminals, watches
+from cw_snapshot.snapshot.findings import Finding, Severity, together
+from cw_snapshot.snapshot.kernel import procfs, rseq
+from cw_snapshot.snapshot.kernel.pagemap import Pagemap, scan_finds_guards
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts, gather
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.output import log_pipe
+from cw_snapshot.snapshot.preflight.job import (
+    headroom,
+    isolation_findings,
+    kernel_file_findings,
+    orphan_findings,
+    outside_writers,
+    short_transfers,
+    socket_findings,
+)
+from cw_snapshot.snapshot.runtimes.container import Container
+
+GPU_CODE = "gpu"
+"""The code of findings about NVIDIA devices."""
+
+_EXIT = timedelta(seconds=3)
+_POLL = timedelta(milliseconds=10)
+_MEMORY_PARTS = 4
+"""A file in memory gets copied, so it may use at most the available memory divided by this."""
+
+
+class PreflightRefusedError(CwError):
+    """The job can't be snapshotted as it is; it was not touched.
+
+    Fix: see each finding. `take --force` tries anyway, except in an unsupported container or where it would
+    stop this command or the machine. If the dump fails, the job resumes.
+    """
+
+    code = "preflight-refused"
+    exit_code = ExitCode.REFUSED
+
+    def __init__(self, findings: Sequence[Finding]) -> None:
+        super().__init__(evidence=[str(f) for f in together(findings)])
+        self.findings = list(findings)
+
+
+def inspect(
+    tree: Tree,
+    facts: Sequence[ProcessFacts],
+    criu: Criu,
+    job: JobFacts,
+    *,
+    goes_on: bool = True,
+    container: Container | None = None,
+) -> list[Finding]:
+    """All findings about a job, the worst first.
+
+    :param job: the job's size, as used for predictions.
+    :param goes_on: the job will run while its shadows live (not with `--stop`).
+    :param container: the one that the job runs in, if we are outside.
+    """
+    findings = [*_about_root(tree), *_about_main_threads(tree)]
+    if findings:
+        return findings  # nothing else can be asked of such a tree
+    findings += descriptors.findings(facts)
+    outer = container or log_pipe.of_root(tree.root.pid)
+    findings += pipes.findings(facts, {tree.root.pid, outer.init} if outer else {tree.root.pid})
+    findings += [finding for one in facts for finding in _about_process(one, criu)]
+    findings += isolation_findings.findings(tree, contained=container is not None)
+    if container:
+        findings += preflight_checks.findings(container.init, facts)
+        findings += stdio.survey(tree, container.init).findings
+    findings += orphan_findings.findings(tree)
+    findings += socket_findings.lasting_findings(tree, facts)
+    findings += outside_writers.findings(facts)
+    findings += terminals.findings(facts)
+    findings += headroom.findings(tree, job, goes_on=goes_on)
+    return sorted(findings, key=lambda f: -f.severity)
+
+
+def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
+    return Finding(code, Severity.REFUSAL, what, evidence, fix)
+
+
+def _about_process(one: ProcessFacts, criu: Criu) -> Iterator[Finding]:
+    who = one.who
+    if rseq.hidden() and rseq.used_by(one.member.pid, (m.name for m in one.mappings)):
+        what = "the job's glibc uses restartable sequences, which criu can't dump before kernel 5.13"
+        yield _refuse("rseq", what, f"{who}, kernel {os.uname().release}", rseq.FIX)
+    yield from watches.findings(one)
+    yield from kernel_file_findings.findings(one)
+    yield from lost_state.findings(one)
+    yield from short_transfers.findings(one)
+    yield from linked_files.findings(who, one.member.pid, one.descriptors, one.mappings)
+    yield from _about_files_in_memory(one, who)
+    yield from _about_state(one, who)
+    if not (criu.dumps_guards and scan_finds_guards()):
+        yield from _about_guards(one, who, criu)
+
+
+def _about_files_in_memory(one: ProcessFacts, who: str) -> Iterator[Finding]:
+    allowed = procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS
+    for file in carried_files.find(one.member.pid, one.descriptors, one.mappings):
+        if file.size > allowed:
+            yield _refuse(
+                "file-in-memory",
+                f"a file on a tmpfs is too large ({file.size} bytes; at most {allowed}) to be carried in "
+                "the snapshot",
+                f"{who} {file.where}",
+                "close it before the take, make it smaller, or keep it on a disk",
+            )
+
+
+def _about_state(one: ProcessFacts, who: str) -> Iterator[Finding]:
+    if one.status.get("TracerPid", "0") != "0":
+        yield _refuse(
+            "traced",
+            "a debugger or tracer is attached",
+            f"{who} traced by pid {one.status['TracerPid']}",
+            "detach it before the take",
+        )
+    # criu asks the process itself (getsid(2)), in the innermost of its pid namespaces.
+    if one.status.get("NSsid", "1").split()[-1] == "0":
+        yield _refuse(
+            "session-outside",
+            "the leader of its session is outside of its pid namespace; criu can't dump that",
+            who,
+            "start the job with `cw-snapshot run`, or with `setsid`",
+        )
+
+
+def _about_guards(one: ProcessFacts, who: str, criu: Criu) -> Iterator[Finding]:
+    try:
+        with Pagemap(one.member.pid) as pagemap:
+            for mapping in one.mappings:
+                if (
+                    mapping.private
+                    and mapping.name != "[vsyscall]"
+                    and pagemap.guards(mapping.start, mapping.end)
+                ):
+                    yield _refuse(
+                        "guard-region",
+                        f"guard regions (MADV_GUARD_INSTALL) are lost by criu {criu.version_text}",
+                        f"{who} mapping {mapping.start:x}-{mapping.end:x}",
+                        "install criu >= 4.2",
+                    )
+                    return
+    except ProcessGoneError:
+        return
+
+
+def _about_root(tree: Tree) -> Iterator[Finding]:
+    if any(m.pid == os.getpid() for m in tree.members):
+        yield _refuse(
+            "own-tree",
+            "this command is part of the tree: it would stop itself",
+            f"pid {os.getpid()} below pid {tree.root.pid}",
+            "name the job's root process, or run the command from another session",
+        )
+    # Kernel threads have no memory; pid 1 holds the machine (or the container) together.
+    status = procfs.status(tree.root.pid)
+    kernel_s = status.get("Kthread", "0" if "VmSize" in status else "1")  # the field is new in 6.7
+    if tree.root.pid <= 2 or kernel_s == "1":
+        yield _refuse(
+            "not-a-job",
+            "this is init or a kernel thread",
+            f"pid {tree.root.pid} ({procfs.read_stat(tree.root.pid).comm})",
+            "name the job's root process",
+        )
+
+
+def _about_main_threads(tree: Tree) -> Iterator[Finding]:
+    """Such a process has no files, memory and namespaces in /proc any more.
+
+    One that exits looks the same until its last thread has freed its memory, as a data loader's workers do in
+    each epoch. So it gets some time to end.
+    """
+    deadline = time.monotonic() + _EXIT.total_seconds()
+    for member in tree.living:
+        with suppress(ProcessGoneError):
+            stat = procfs.read_stat(member.pid)
+            while stat.state in "ZX" and not procfs.has_ended(member.pid) and time.monotonic() < deadline:
+                time.sleep(_POLL.total_seconds())
+            if stat.state in "ZX" and not procfs.has_ended(member.pid):
+                yield _refuse(
+                    "main-thread-exited",
+                    "the main thread has ended while others run; criu can't dump that",
+                    f"pid {member.pid} ({stat.comm})",
+                    "kill the process, or don't call pthread_exit() from main()",
+                )

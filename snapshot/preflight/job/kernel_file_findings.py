@@ -1,0 +1,56 @@
+"""Findings about the files of /proc and /sys that a job holds."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.roots import Root, of_process
+from cw_snapshot.snapshot.kernel.access.trusted_paths import exists
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel_files import open_files, restore
+from cw_snapshot.snapshot.kernel_files.local_view import ThisNode
+from cw_snapshot.snapshot.kernel_files.rules import decide
+from cw_snapshot.snapshot.metadata import privileges
+from cw_snapshot.snapshot.network.netns import network_of
+
+
+def findings(one: ProcessFacts) -> Iterator[Finding]:
+    """Before the pause: refusals about files that no node has any more."""
+    with suppress(OSError, procfs.ProcessGoneError):
+        paths = {f"fd {d.fd}": d.target for d in one.descriptors}
+        paths["cwd"] = os.readlink(procfs.PROC / str(one.member.pid) / "cwd")
+        for where, path in paths.items():
+            if path.startswith("/sys/") and not exists(path, of_process(one.member.pid)):
+                yield Finding(
+                    restore.CODE,
+                    Severity.REFUSAL,
+                    "the job holds a file of a control group or device that has been removed",
+                    f"{one.who} {where} -> {path}",
+                    "close it before the take, or restart that process",
+                )
+
+
+def after_dump(metadata: Mapping[str, Any], root: Root, pid: int) -> list[Finding]:
+    """What a restore would say in the job's own place. `pid` is its root."""
+    if open_files.KEY not in metadata:
+        return []
+    try:
+        with network_of(pid):
+            node = ThisNode(root, privileges.owner_of(metadata, None), pid)
+            found = restore.findings(decide(file, node) for file in open_files.of_metadata(metadata))
+            procfs.read_stat(pid)
+    except (OSError, procfs.ProcessGoneError):  # the job has ended, and its place with it
+        return []
+    what = "no restore could give the job a file of /proc or /sys that it holds"
+    return [
+        Finding(NOT_RESTORABLE, Severity.WARNING, what, one.evidence, "close it, and take again")
+        if one.code == restore.CODE
+        else replace(one, severity=Severity.WARNING)
+        for one in found
+    ]

@@ -1,0 +1,85 @@
+"""Preflight's rule about files that the job only reads, while another process has them open for writing."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.snapshot.files.records import KERNEL_S_OWN
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.image_edits import daemon_caches
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.mounts import parse_mounts
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+
+_LOCAL = ("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay")
+"""Network file systems refuse leases for other reasons, too."""
+
+
+def findings(facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
+    """Warnings: a restore needs such a file as it was at the take."""
+    read: dict[str, tuple[ProcessFacts, Path]] = {}
+    written = set()
+    for process in facts:
+        for path, link in _files(process):
+            with suppress(OSError):  # closed meanwhile
+                # The link's own permissions show how the file is open (fs/proc/fd.c, tid_fd_update_inode).
+                if link.lstat().st_mode & stat.S_IWUSR:
+                    written.add(path)
+                read.setdefault(path, (process, link))
+    local = _local_mounts(facts[0].member.pid) if facts else set()
+    for path, (process, link) in read.items():
+        with suppress(OSError):
+            if path not in written and _has_writer(link, local):
+                yield Finding(
+                    "written-outside",
+                    Severity.WARNING,
+                    "the job reads a file that another process has open for writing: a restore is refused "
+                    "once the file has changed",
+                    f"{process.who} {path}",
+                    "give the job a copy, or start the writer (`fuser -v FILE` names it) as part of the job",
+                )
+
+
+def _files(process: ProcessFacts) -> Iterator[tuple[str, Path]]:
+    """What a restore compares, but for programs and libraries."""
+    base = procfs.PROC / str(process.member.pid)
+    code = {m.name for m in process.mappings if "x" in m.perms}
+    links = [(d.target, f"fd/{d.fd}") for d in process.descriptors]
+    links += [(m.name, f"map_files/{m.start:x}-{m.end:x}") for m in process.mappings if m.name not in code]
+    for path, link in links:
+        named = path.startswith("/") and not path.endswith(" (deleted)")
+        if named and not path.startswith(KERNEL_S_OWN) and not daemon_caches.is_cache(path):
+            yield path, base / link
+
+
+def _local_mounts(pid: int) -> set[int]:
+    with suppress(OSError):
+        mounts = parse_mounts((procfs.PROC / str(pid) / "mountinfo").read_bytes())
+        return {mount.id for mount in mounts if mount.kind in _LOCAL}
+    return set()
+
+
+def _has_writer(link: Path, mounts: set[int]) -> bool:
+    """The kernel refuses a read lease on a file that anybody has open for writing (fcntl(2)). That spares us
+    a search through all processes of the node. A lease that we do get ends at once."""
+    held = os.open(link, os.O_PATH | os.O_CLOEXEC)
+    try:
+        if not stat.S_ISREG(os.fstat(held).st_mode) or procfs.mount_id(held) not in mounts:
+            return False
+        file = os.open(f"/proc/self/fd/{held}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    finally:
+        os.close(held)
+    try:
+        fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # SIGIO would kill us if a writer came just now
+        fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(file)
+    return False

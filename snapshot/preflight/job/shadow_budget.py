@@ -1,0 +1,178 @@
+"""How much the shadows may still hold when the job resumes, where outgrowing a limit would harm the job.
+
+With memory.oom.group the kernel kills the job together with a shadow, and no watch is sure to be faster than
+a job that writes. In version 2, shadows also count in pids.max, where the job's next fork would fail. So such
+a job stays stopped while its pages are stored, until what is left fits whatever it then rewrites.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from cw_snapshot.snapshot.cost.predict import JobFacts
+from cw_snapshot.snapshot.cost.tree_size import HUGE_BYTES
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup, PidsGroup
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.memory.shadows.memory_watch import reserve
+from cw_snapshot.snapshot.preflight.job import headroom
+
+_MIB = 1 << 20
+GROWN = Finding(
+    "oom-group",
+    Severity.WARNING,
+    "the pause is longer than predicted: the job's memory has grown, so pages are stored in it until the "
+    "rest fits into its limit",
+    fix="`take --plan` says how much more limit avoids that",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryDemand:
+    """What a take asks of one memory group, in bytes."""
+
+    rewritable: int
+    """The job's private memory, without the copy of its GPU memory."""
+    coming: int
+    """Not charged yet when the job is inspected: the clones, and the copy of GPU memory."""
+    ours: int
+    """Our own buffers and copies, if we run inside the group."""
+
+
+def room(group: MemoryGroup, ours: int) -> int:
+    """Bytes that shadows may cost. One reserve is the watch's, and one is for a job that grows meanwhile."""
+    return group.headroom - ours - 2 * reserve(group)
+
+
+def excess(group: MemoryGroup, demand: MemoryDemand) -> int:
+    """Bytes that have to be stored before the job may resume."""
+    stopped = replace(group, usage=group.usage + demand.coming)
+    return max(0, demand.rewritable - room(stopped, demand.ours))
+
+
+def limit_to_add(group: MemoryGroup, demand: MemoryDemand) -> int:
+    """By how many bytes the limit is too low for a short pause. The reserves grow with it."""
+    more = 0
+    while lacking := excess(replace(group, limit=group.limit + more), demand):
+        more += lacking + -lacking % _MIB
+    return more
+
+
+def tasks_to_add(group: PidsGroup, processes: int) -> int:
+    """By how much pids.max is too low for making the shadows, or for them beside the most tasks so far."""
+    needed = max(group.tasks + headroom.CLONES * processes, group.peak + processes)
+    return max(0, needed - group.limit) if group.keeps_shadows else 0
+
+
+def _task_limits(pids: Sequence[int]) -> list[PidsGroup]:
+    """Beyond a job's own group and its pod's, the peak is that of its neighbours, and never falls."""
+    shared = set(map(str, cgroups.folders(pids[:1], "pids")[2:]))
+    return [replace(group, peak=0) if group.place in shared else group for group in cgroups.pids_of(pids)]
+
+
+class ShadowBudget:
+    """The limits of one tree for one take. Create it while the job runs.
+
+    :param facts: including the job's `gpu_bytes`.
+    :param buffers: the most bytes that storing uses in this process.
+    """
+
+    def __init__(self, tree: Tree, facts: JobFacts, buffers: int) -> None:
+        pids, self._facts, self._needs = [member.pid for member in tree.living], facts, headroom.needs(facts)
+        self._folders = cgroups.folders(pids, "memory")
+        self._groups = self._deadly()
+        self._shared = {group.place for group in cgroups.memory_of([os.getpid()])}
+        to_store = facts.private_bytes + facts.gpu_bytes + facts.shared_bytes + facts.carried_bytes
+        self._ours = min(buffers, 2 * to_store) + self._needs.images + facts.carried_bytes
+        self._crowded = [group for group in _task_limits(pids) if tasks_to_add(group, facts.processes)]
+        self._gpu_copy = 0
+
+    def _deadly(self) -> list[MemoryGroup]:
+        return [group for group in cgroups.memory_groups(self._folders) if group.kills_all]
+
+    def _ours_in(self, group: MemoryGroup) -> int:
+        return self._ours if group.place in self._shared else 0
+
+    def _demand(self, group: MemoryGroup) -> MemoryDemand:
+        return MemoryDemand(
+            self._needs.rewritable, self._needs.clone + self._facts.gpu_bytes, self._ours_in(group)
+        )
+
+    # -- before the pause ---------------------------------------------------------------
+
+    @property
+    def read_in_pause_bytes(self) -> int:
+        """As predicted, for a job that resumes."""
+        everything = self._facts.private_bytes + self._facts.gpu_bytes
+        most = max((excess(group, self._demand(group)) for group in self._groups), default=0)
+        return everything if self._crowded else min(most, everything)
+
+    def findings(self, *, goes_on: bool) -> Iterator[Finding]:
+        """Why the pause is longer, or why even a job that stays stopped is not safe."""
+        for group in self._groups:
+            needed = self._ours_in(group) + headroom.CLONE_BYTES * self._facts.processes
+            if group.headroom < needed:
+                yield Finding(
+                    "oom-group",
+                    Severity.REFUSAL,
+                    "the take itself does not fit into the job's memory limit, and memory.oom.group would "
+                    "have the kernel kill the whole job",
+                    f"{group}; the take needs {-(-needed // _MIB)} MiB there",
+                    "raise the limit; a take from outside of that control group, or with a lower "
+                    "`--limit-memory`, needs less",
+                )
+            elif goes_on and (more := limit_to_add(group, self._demand(group))):
+                yield Finding(
+                    "oom-group",
+                    Severity.WARNING,
+                    "the pause is longer: pages are stored in it until the rest fits into the job's memory "
+                    "limit, because memory.oom.group would have the kernel kill the job with its shadows",
+                    f"{group}; private memory {self._needs.rewritable // _MIB} MiB",
+                    f"for a short pause, raise that limit by at least {more // _MIB} MiB",
+                )
+        for crowded in self._crowded if goes_on else ():
+            yield Finding(
+                "pids-max",
+                Severity.WARNING,
+                "the pause is longer: all pages are stored in it, because shadows count in pids.max, and the "
+                "job might fail to start a thread or a process",
+                f"{crowded}, at most {max(crowded.peak, crowded.tasks)} so far",
+                f"for a short pause, raise it by at least {tasks_to_add(crowded, self._facts.processes)}",
+            )
+
+    def findings_of_move(self) -> Iterator[Finding]:
+        """A move needs its shadows while the job runs."""
+        for group in self._groups:
+            if more := limit_to_add(group, self._demand(group)):
+                yield Finding(
+                    "oom-group",
+                    Severity.REFUSAL,
+                    "memory.oom.group is set: if memory ran out, the kernel would kill the job together with "
+                    "its shadows",
+                    f"{group}; private memory {self._needs.rewritable // _MIB} MiB",
+                    f"raise that limit by at least {more // _MIB} MiB, or use `take --stop` and `restore`",
+                )
+
+    # -- in the pause -------------------------------------------------------------------
+
+    def fits_whole(self, stopped: Tree) -> bool:
+        """Whether the job may resume although no page has been stored. Call it once the shadows exist."""
+        if not self._groups:
+            return not self._crowded
+        # Pages that forked processes share count once in the facts; all that has come since counts in full.
+        grown = -self._facts.small_pages * procfs.PAGE_SIZE - self._facts.huge_pages * HUGE_BYTES
+        for member in stopped.living:
+            with suppress(procfs.ProcessGoneError):
+                grown += procfs.status_bytes(procfs.status(member.pid), "RssAnon", "VmSwap")
+        self._gpu_copy = min(max(0, grown), self._facts.gpu_bytes)
+        return self.fits(self._facts.private_bytes + max(0, grown))
+
+    def fits(self, held: int) -> bool:
+        """Whether the job may resume while shadows hold this many bytes. The copy of GPU memory is charged
+        already, and the job lets go of it before it computes again."""
+        rooms = (room(group, self._ours_in(group)) for group in self._deadly())
+        return not self._crowded and all(held - self._gpu_copy <= left for left in rooms)

@@ -1,0 +1,57 @@
+"""Threads in a blocking transfer that a stop would cut short.
+
+A call that has moved some bytes when a signal arrives returns that count, even for SIGSTOP (signal(7),
+"Interruption of system calls"). Restarting it would move them twice, so all we can do is warn.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import socket
+from collections.abc import Iterator
+
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.architecture import call_number
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+
+_SENDS = {call_number(n): n.removesuffix("to") for n in ("write", "writev", "sendfile", "sendto", "sendmsg")}
+_RECEIVES = {call_number("recvfrom"): "recv", call_number("recvmsg"): "recvmsg"}
+_FLAGS_ARGUMENT = {
+    call_number(name): at for name, at in {"sendto": 3, "recvfrom": 3, "sendmsg": 2, "recvmsg": 2}.items()
+}
+
+
+def findings(one: ProcessFacts) -> Iterator[Finding]:
+    """Warnings about the threads of a process that wait in such a call right now."""
+    pid = one.member.pid
+    streams = {d.fd: d.target for d in one.descriptors if d.target.startswith(("socket:[", "pipe:["))}
+    for tid, (number, *arguments) in procfs.blocked_calls(pid) if streams else ():
+        fd = arguments[0] & 0xFFFFFFFF
+        if fd in streams and (call := _transfer(number, arguments, streams[fd])) and _blocks(pid, fd):
+            yield Finding(
+                "short-transfer",
+                Severity.WARNING,
+                "a thread waits in a transfer that the pause may end with fewer bytes than it asked for",
+                f"{one.who} thread {tid} in {call} on fd {fd} -> {streams[fd]}",
+                "none is needed if the program transfers the rest, as sendall() and buffered files do; "
+                "otherwise make it check the count",
+            )
+
+
+def _transfer(number: int, arguments: list[int], target: str) -> str:
+    flags = arguments[_FLAGS_ARGUMENT[number]] if number in _FLAGS_ARGUMENT else 0
+    if flags & socket.MSG_DONTWAIT:
+        return ""
+    if number in _RECEIVES:
+        return f"{_RECEIVES[number]} with MSG_WAITALL" if flags & socket.MSG_WAITALL else ""
+    call = _SENDS.get(number, "")
+    atomic = call == "write" and target.startswith("pipe:") and arguments[2] <= select.PIPE_BUF
+    return "" if atomic else call
+
+
+def _blocks(pid: int, fd: int) -> bool:
+    flags = re.search(r"flags:\s*([0-7]+)", procfs.fdinfo(pid, fd))
+    return flags is not None and not int(flags[1], 8) & os.O_NONBLOCK

@@ -1,0 +1,73 @@
+"""Preflight's rules about the sockets of a job."""
+
+from __future__ import annotations
+
+import resource
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import timedelta
+
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts, gather
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.network import mptcp
+from cw_snapshot.snapshot.network.socket_peers import tcp_connections, tcp_to_outside
+from cw_snapshot.snapshot.unix import findings as unix
+
+_OTHER_DESCRIPTORS = 384
+"""criu holds a descriptor of every connected TCP socket, up to 252 more while it fetches them
+(criu/parasite-syscall.c), and its own."""
+_OUTSIDE = (unix.REFUSED, unix.CLOSED)
+_LOOKS, _BETWEEN_LOOKS = 3, timedelta(milliseconds=100)
+
+
+def lasting_findings(tree: Tree, facts: Sequence[ProcessFacts]) -> list[Finding]:
+    """:func:`findings` about a running job. A unix connection counts as leading outside only if it does so at
+    several looks: its other end may belong to a worker that was forked, or is exiting, while we look."""
+    found = list(findings(tree, facts))
+    for _ in range(_LOOKS - 1):
+        if not any(finding.code in _OUTSIDE for finding in found):
+            break
+        time.sleep(_BETWEEN_LOOKS.total_seconds())
+        with suppress(trees.TreeGoneError, OSError):
+            tree = trees.find(tree.root.pid)
+            again = set(map(_socket, findings(tree, gather(tree))))
+            found = [one for one in found if one.code not in _OUTSIDE or _socket(one) in again]
+    return found
+
+
+def _socket(finding: Finding) -> str:
+    return finding.evidence.rpartition(" ")[2]
+
+
+def findings(tree: Tree, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
+    """Connections that criu can't dump, or of which the snapshot would hold one end only."""
+    for one in facts:
+        yield from mptcp.findings(one.who, one.member.pid, one.descriptors)
+    holder = {
+        int(d.target[8:-1]): f"{one.who} fd {d.fd}"
+        for one in facts
+        for d in one.descriptors
+        if d.target.startswith("socket:[")
+    }
+    connected = sum(1 for c in tcp_connections(tree.root.pid) if c.inode in holder)
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if connected + _OTHER_DESCRIPTORS > limit:
+        yield Finding(
+            "too-many-connections",
+            Severity.REFUSAL,
+            f"criu needs a descriptor for each connected TCP socket, and may open only {limit}",
+            f"{connected} in the tree of pid {tree.root.pid}",
+            f"allow cw-snapshot {connected + _OTHER_DESCRIPTORS} or more: `ulimit -Hn`, or LimitNOFILE= "
+            "of the agent's service",
+        )
+    for connection in tcp_to_outside(tree.root.pid, holder):
+        yield Finding(
+            "tcp-outside",
+            Severity.WARNING,
+            "a connection to a process outside the job: after a restore it is reset",
+            f"{holder[connection.inode]} {connection}",
+        )
+    yield from unix.findings(tree.root.pid, facts)

@@ -1,0 +1,55 @@
+"""Whether a restore can give a job its container's AppArmor profile or SELinux context.
+
+A label is never left out: the job would come back with the agent's, which confines nothing.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+
+from cw_snapshot.snapshot.containers import namespaces
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access import lsm
+
+_CODE = "security-label"
+_FIXES = {
+    lsm.APPARMOR: "mount securityfs at /sys/kernel/security for the agent, as deploy/kubernetes/base does, "
+    "and remove /run/criu.kdat",
+    lsm.SELINUX: "give the agent the node's /sys/fs/selinux, writable, and /etc/selinux, as "
+    "deploy/kubernetes/selinux does, and remove /run/criu.kdat",
+    lsm.OTHER: "run the container with the agent's label",
+}
+
+
+def of_container(pid: int) -> list[Finding]:
+    """A refusal if we can't restore into the container of `pid`, or into one like it.
+
+    :raises ProcessGoneError: it has exited.
+    """
+    label = lsm.label_of(pid)
+    if label is None or not label.name or lsm.must_inherit(label):
+        return []
+    if not (why := lsm.hidden_from_criu(label.module)):
+        return []
+    what = f"no job can be restored into such a container: criu can't set labels of {label.module} here"
+    return [Finding(_CODE, Severity.REFUSAL, what, f"{label.name}; {why}", _FIXES[label.module])]
+
+
+def of_machine() -> Iterator[Finding]:
+    """For `doctor`. Nothing without such a module, or in a container that sees only its own processes."""
+    with suppress(OSError):
+        if namespaces.inside() and procfs.namespace(1, "mnt") == procfs.namespace(os.getpid(), "mnt"):
+            return
+    ours = lsm.label_of(os.getpid())
+    if ours is None or (ours.module != lsm.APPARMOR and not ours.name):  # SELinux without a policy
+        return
+    if why := lsm.hidden_from_criu(ours.module):
+        # With AppArmor, runtimes give every unprivileged container a profile. SELinux they must be asked for.
+        severity = Severity.REFUSAL if ours.module == lsm.APPARMOR else Severity.WARNING
+        what = f"no job can be restored into a container that {ours.module} confines"
+        yield Finding(_CODE, severity, what, why, _FIXES[ours.module])
+    else:
+        yield Finding(_CODE, Severity.OK, f"criu finds {ours.module}, so jobs get their container's label")

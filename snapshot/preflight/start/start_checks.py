@@ -1,0 +1,51 @@
+"""All findings about a start. A plain start on a node imports nothing large: `run` must be quick."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.metadata import platform_info
+from cw_snapshot.snapshot.preflight.start import devices
+from cw_snapshot.snapshot.preflight.start.facts import StartFacts
+
+_OF_VARIABLES = ("nccl", "nccl-environment", "rdma-tcp", "uverbs")
+_ANEW = "a restored job keeps its variables; when you next start it from the beginning, "
+
+
+def findings(start: StartFacts) -> list[Finding]:
+    """The worst first. A refusal is one of every take or restore, and not yet of the start."""
+    found = [*_about_criu(), *platform_info.about_seccomp(), *_checked(devices.findings(start))]
+    if start.container:
+        from cw_snapshot.snapshot.preflight.start import container
+
+        found += _checked(container.findings(start))
+    if start.gpu:
+        from cw_snapshot.snapshot.preflight.start import gpu
+
+        found += _checked(gpu.findings(start))
+    if start.restored:
+        found = [replace(one, fix=_ANEW + one.fix) if one.code in _OF_VARIABLES else one for one in found]
+    return sorted(found, key=lambda finding: -finding.severity)
+
+
+def _checked(found: Iterator[Finding]) -> Iterator[Finding]:
+    """A check that fails must not keep a job from starting."""
+    try:
+        yield from found
+    except (CwError, OSError) as error:
+        why = error.message if isinstance(error, CwError) else str(error)
+        what = "it could not be checked whether the job can be taken"
+        yield Finding("not-checked", Severity.WARNING, what, why, "run `cw-snapshot take --plan` on it")
+
+
+def _about_criu() -> Iterator[Finding]:
+    try:
+        find_criu()
+    except CwError as error:
+        yield Finding("criu", Severity.REFUSAL, error.message, "; ".join(error.evidence), error.fix)
+    except OSError as error:
+        yield Finding("criu", Severity.REFUSAL, "criu can't be run", str(error), "run `cw-snapshot doctor`")

@@ -1,0 +1,188 @@
+"""The files and folders of one tree, through the phases of its restore."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.descriptors import locks as held_locks
+from cw_snapshot.snapshot.files import locked_files
+from cw_snapshot.snapshot.files.access import access_modes, recreated_files
+from cw_snapshot.snapshot.files.access.opened_files import OpenedFiles
+from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.container.changes_format import KEY
+from cw_snapshot.snapshot.files.container.changes_restore import RestoredChanges
+from cw_snapshot.snapshot.files.container.standby_libraries import RestoredLibraries
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.restore import missing_paths, projected_volumes
+from cw_snapshot.snapshot.files.restore.comparison import decide_all, outputs_of, refuse_if_needed
+from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, PourFile, apply, edit_images
+from cw_snapshot.snapshot.files.restore.rules import Act, Decision, FilePolicy
+from cw_snapshot.snapshot.files.special import ghosts, watches
+from cw_snapshot.snapshot.files.take import required_paths
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.image_edits import repairs
+from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+from cw_snapshot.snapshot.libraries.restore import OldLibraries
+from cw_snapshot.snapshot.unix import datagram_peers
+
+
+class RestoredFiles:
+    """Call the methods in the order they are defined.
+
+    :param access: the job's owner, and the root folder that the job will have.
+    :param builds: the registry of standby folders, as for :meth:`.files.builds.Builds.offer`.
+    :param old: the copies of libraries, which a move keeps from one skeleton to the next.
+    """
+
+    def __init__(
+        self, metadata: Mapping[str, Any], access: OwnerAccess, builds: Path | None, old: OldLibraries
+    ) -> None:
+        self._old = old
+        self._access = access
+        self._root = root = access.root
+        self._metadata = metadata
+        self._redirect_to: Path | None = None
+        self._collectors: dict[int, bytes] = {}
+        self._ghosts: list[Path] = []
+        self._remade: recreated_files.RecreatedFiles | None = None
+        self._stand_ins: list[Path] = []
+        self._changes: RestoredChanges | None = None
+        self.records = [FileRecord.from_json(record) for record in metadata["files"]]
+        old.learn(metadata, self.records)
+        self.places = required_paths.of_metadata(metadata)
+        self._moved: dict[str, str] = {}
+        self._libraries: RestoredLibraries | None = None
+        if isinstance(root, ContainerRoot):
+            paths = [r.path for r in self.records if not r.writable] + [p.path for p in self.places]
+            self._libraries = RestoredLibraries(metadata, self.records, root, builds)
+            moved = self._moved = projected_volumes.new_paths(paths, root) | self._libraries.moved
+            self.records = [replace(r, path=moved.get(r.path, r.path)) for r in self.records]
+            self.places = [replace(p, path=moved.get(p.path, p.path)) for p in self.places]
+        self.decisions: list[Decision] = []
+        self.place_decisions: list[Decision] = []
+        self.findings: list[Finding] = []
+        """Warnings from :meth:`plan`."""
+
+    def plan(self, policy: FilePolicy, redirect_to: Path | None, own_log: str) -> list[Decision]:
+        """Decide about every file and place, or raise `FilesDifferError`. Nothing is changed."""
+        self._redirect_to = redirect_to
+        if isinstance(self._root, ContainerRoot) and KEY in self._metadata:
+            self._changes = RestoredChanges(self._metadata, self._root, policy)
+            self.findings = self._changes.plan()
+            self._access.carried = self._changes.held
+        records = [r for r in self.records if not (self._libraries and r.id in self._libraries.supplied)]
+        found = decide_all(
+            [r for r in records if not (self._changes and r.path in self._changes.held)],
+            policy,
+            redirect_to=redirect_to,
+            own_log=own_log if self._root == ROOT else "",
+            outputs=outputs_of(self._metadata["stdio"]),
+            root=self._root,
+            locked=self._metadata.get(locked_files.KEY),
+        )
+        refuse_if_needed(decisions := self.settle(found))
+        return decisions
+
+    def settle(self, found: Sequence[Decision], *, only_changes: bool = False) -> list[Decision]:
+        """Complete the decisions about files with those about libraries, places and the owner's rights.
+
+        :param only_changes: leave the rights to unchanged files to :meth:`opened`.
+        """
+        access = self._access
+        found = self._old.amend(found) if self._root == ROOT else found
+        self.decisions = access.amend(found, self._redirect_to, only_changes=only_changes)
+        places = missing_paths.decide_all(self.places, self._root, access.who.uid if access.who else 0)
+        self.place_decisions = access.amend(places, only_changes=True)
+        opens = {} if only_changes else self._metadata.get(access_modes.KEY, {})
+        refused = [*access.refusals(opens), *recreated_files.refusals(self.places, access)]
+        return [*self.decisions, *self.place_decisions, *refused]
+
+    @property
+    def made(self) -> list[FileRecord]:
+        """The job's files that the plan creates."""
+        return [d.record for d in self.decisions if d.creates and not d.record.our_launcher]
+
+    def locked(self, held: Iterable[held_locks.Lock]) -> list[Finding]:
+        """Refusals about the job's locks that others have. Nobody has one on a copy in another folder."""
+        copied = {d.record.path for d in self.decisions if d.act in (Act.REDIRECT, Act.OLD_COPY)}
+        return list(held_locks.findings((lock for lock in held if lock.path not in copied), self._root))
+
+    def prepare(
+        self, images: Path, pour: PourFile, *, tag: str, tree: int, own: Path, notes: list[str]
+    ) -> None:
+        """Carry out the plan and adapt the images to it; see :func:`.files.restore.apply`.
+
+        :param tree: its number in the job.
+        """
+        root, access = self._root, self._access
+        if (
+            access.who and access_modes.KEY not in self._metadata
+        ):  # an older snapshot's plan knows only its files
+            refuse_if_needed(access.refusals(access_modes.of_others(images)))
+
+        def from_store(record: FileRecord, target: int) -> None:
+            with as_ourselves():
+                pour(record, target)
+
+        def change(*, theirs: bool) -> dict[int, ImageEdit]:
+            files, places = (
+                [d for d in decisions if d.act not in (Act.USE, Act.OLD_COPY) and access.makes(d) == theirs]
+                for decisions in (self.decisions, self.place_decisions)
+            )
+            missing_paths.make(self.places, places, notes, root)
+            to = self._redirect_to
+            return apply(files, pour=from_store, redirect_to=to, tag=tag, notes=notes, own=own, root=root)
+
+        edits = self._libraries.supply(pour) if self._libraries else {}
+        if self._changes:
+            self._changes.write(pour, tag, notes)
+            self.records = [self._changes.as_written(record) for record in self.records]
+        projected_volumes.rename(images, self._moved)
+        ghosts.set_apart(images, tree)
+        self._remade = recreated_files.RecreatedFiles(images, access, own)
+        self._remade.fit()
+        self._ghosts = ghosts.names(images, root)
+        ghosts.remove(self._ghosts, root, access.who)  # left by a killed restore
+        edit_images(images, edits | change(theirs=False) | access.call(lambda: change(theirs=True)))
+        self._old.supply(self.decisions, pour, images)
+        notes += repairs.before_restore(images, root)
+        self._stand_ins = watches.stand_ins(images, root)
+        missing_paths.forget_modes(images)
+        self._collectors = datagram_peers.disconnect(images)
+        if isinstance(root, ContainerRoot):
+            missing_paths.resolve_socket_names(images, root)
+
+    def opened(self, images: Path) -> OpenedFiles:
+        """Check the names just before criu opens them."""
+        assert self._remade is not None
+        self._remade.instruct()
+        return OpenedFiles(images, self.records, self._access)
+
+    def reconnect(self, images: Path, pids: Mapping[int, int]) -> list[str]:
+        """When criu has made the tasks; see :func:`.unix.collectors.reconnect`."""
+        assert self._remade is not None
+        self._remade.confirm()
+        return datagram_peers.reconnect(images, self._collectors, pids, self._root, self._access.who)
+
+    def abort(self) -> None:
+        """Clean up after a failure, when criu is gone."""
+        ghosts.remove(self._ghosts, self._root, self._access.who)
+        self._old.remove()
+        if self._changes:
+            self._changes.undo()
+
+    def end(self, *, went: bool) -> None:
+        """Remove what only criu needed.
+
+        :param went: the job runs.
+        """
+        ghosts.remove(self._stand_ins, self._root, self._access.who if self._access.sandbox else None)
+        if self._remade:
+            self._remade.remove()
+        if self._changes:
+            self._changes.end(went=went)

@@ -1,0 +1,298 @@
+"""Where a restored tree lands: beside us, or in a new container that cw-init and criu have to enter.
+
+docs/internals/containers.md has the steps and their reasons.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import socket
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot import launch
+from cw_snapshot.snapshot.containers import confinement, mount_checks, preflight_checks
+from cw_snapshot.snapshot.containers import stdio as container_stdio
+from cw_snapshot.snapshot.containers.namespaces import Namespace, has_nodes_root, root_of
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.criu.session import CriuSession
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.image_edits import skeleton
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel.access import lsm, rights, symlink_ban
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+from cw_snapshot.snapshot.launch import Launched
+from cw_snapshot.snapshot.metadata import privileges
+from cw_snapshot.snapshot.network.netns import network_at
+from cw_snapshot.snapshot.preflight.machine import label_findings
+from cw_snapshot.snapshot.runtimes import lookup
+from cw_snapshot.snapshot.tuning import inherited
+
+_JOINED = ("ipc", "uts", "net", "cgroup", "pid")
+_PIDFD_GETFD = 438
+_LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+class PlaceholderUnusableError(CwError):
+    """The job can't be restored into the container of pid {pid}: {why}. Nothing of it runs.
+
+    Fix: start a new container whose command only waits (`sleep infinity`), and restore into that.
+    """
+
+    code = "placeholder-unusable"
+    exit_code = ExitCode.REFUSED
+
+
+def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
+    return Finding(code, Severity.REFUSAL, what, evidence, fix)
+
+
+def _misplaced(metadata: Mapping[str, Any], into: Placeholder | None) -> list[Finding]:
+    """The refusal of a container's job on the host, or of the host's in a container."""
+    if (then := metadata.get("container")) and into is None:
+        what = "the job ran in a container; here it would have the node's files and no limits"
+        fix = "start a container of the same image that only waits, then `restore SNAP --into CONTAINER`"
+        return [_refuse("container", what, f"{then['runtime']} {then['name']} {then['image']}".strip(), fix)]
+    if into is not None and not then:
+        what = "this snapshot was not taken from outside a container"
+        return [_refuse("container", what, f"pid {into.pid}", "restore it without `--into`")]
+    return []
+
+
+class Landing:
+    """Beside us. A restore calls the methods in the order they are defined.
+
+    :param refusals: why the tree can't land here.
+    """
+
+    root: Root = ROOT
+    stages = True
+    """Whether pages may be staged in criu before the request."""
+    logs = True
+    """Whether the job's output goes to our log."""
+
+    def __init__(self, refusals: Sequence[Finding] = ()) -> None:
+        self._refusals = refusals
+
+    def findings(self) -> list[Finding]:
+        """Why the job does not fit this place, or may not."""
+        return list(self._refusals)
+
+    def network(self) -> AbstractContextManager[None]:
+        """Work in the job's network namespace, even after its container has ended."""
+        return nullcontext()
+
+    def plan_needs_trust(self, metadata: Mapping[str, Any], made: list[FileRecord], owner: int) -> list[str]:
+        """As :func:`privileges.of_plan`."""
+        return privileges.of_plan(metadata, made, owner)
+
+    def images_need_trust(self, folder: Path, owner: int) -> list[str]:
+        """As :func:`privileges.of_images`."""
+        return privileges.of_images(folder, owner)
+
+    def confine(self, folder: Path, limit: timedelta) -> list[Finding]:
+        """Fit the images to the rights of this place. Returns refusals, whatever the metadata has said."""
+        return list(self._refusals)
+
+    def adapt(self, folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
+        """Fit the images to cw-init. Returns the numbers of the streams that criu inherits, by its keys."""
+        return skeleton.pipes_to_log(folder, stdio)
+
+    def start_restorer(self, criu: Criu, folder: Path, **options: Any) -> tuple[Launched, CriuSession, int]:
+        """As :func:`launch.start_restorer`."""
+        return launch.start_restorer(criu, folder, **options)
+
+    def admit(self, session: CriuSession, launched: Launched, limit: timedelta) -> None:
+        """After the request, lead criu to where it makes the first task."""
+
+    def rebuilt(self, init: int, root: int) -> None:
+        """At post-restore, when criu has opened everything."""
+
+
+class ContainerLanding(Landing):
+    """A placeholder's namespaces and rights, as they are now.
+
+    Every method raises :class:`PlaceholderUnusableError` if the placeholder has exited.
+
+    :param then: the metadata's `container`.
+    :param held: the paths that the job holds.
+    """
+
+    stages = False  # the pages would be charged to our cgroup
+    logs = False
+
+    def __init__(self, into: Placeholder, then: Mapping[str, Any], held: Sequence[str] = ()) -> None:
+        super().__init__()
+        self._into, self._then, self._held = into, then, held
+        with self._step("inspecting it"):
+            self._spaces = {kind: Namespace(into.pid, kind) for kind in ("mnt", *_JOINED)}
+            if not Namespace(into.pid, "user").is_ours:
+                # We can't nest a pid namespace in one that a user's namespace owns
+                # (kernel/pid_namespace.c, create_pid_namespace). cw-init still ends with the placeholder.
+                self._spaces["pid"] = Namespace(os.getpid(), "pid")
+            self._rights, self._label = rights.of_process(into.pid), lsm.label_of(into.pid)
+            self._inherits_label = lsm.must_inherit(self._label)
+            if (container := lookup.of_pid(into.pid)) is None:
+                raise PlaceholderUnusableError(pid=into.pid, why="that process is in no container")
+            self.container = container
+            self.root = root_of(into.pid, container)
+
+    @contextmanager
+    def _step(self, what: str) -> Iterator[None]:
+        """Afterwards, make sure that the pid has meant the placeholder all along."""
+        pid = self._into.pid
+        try:
+            try:
+                yield
+            finally:
+                if procfs.read_stat(pid).starttime != self._into.starttime or procfs.has_ended(pid):
+                    raise procfs.ProcessGoneError(pid=pid)
+        except procfs.ProcessGoneError as error:
+            raise PlaceholderUnusableError(pid=pid, why="it has ended") from error
+        except OSError as error:
+            raise PlaceholderUnusableError(pid=pid, why=f"{what} failed: {error}") from error
+
+    def network(self) -> AbstractContextManager[None]:
+        return network_at(self._spaces["net"].path)
+
+    def findings(self) -> list[Finding]:
+        with self._step("inspecting it"), self._descriptors():
+            found = preflight_checks.obstacles(self._into.pid)
+            found += label_findings.of_container(self._into.pid)
+        found += confinement.beyond_us(self._then["needs"], rights.of_process(os.getpid()))
+        return [*found, *self._differences(), *confinement.findings(self._then["needs"], self._rights)]
+
+    def _differences(self) -> Iterator[Finding]:
+        then, now = self._then, self.container.to_json()
+        if then["image_digest"] and now["image_digest"] and then["image_digest"] != now["image_digest"]:
+            told = " -> ".join(f"{one['image']} ({one['image_digest']})" for one in (then, now))
+            yield _refuse("image", "the container has another image", told, "start it from the old digest")
+        yield from mount_checks.missing(then, self._held, self.container, self.root)
+
+    def plan_needs_trust(self, metadata: Mapping[str, Any], made: list[FileRecord], owner: int) -> list[str]:
+        with self._step("inspecting it"):
+            traces = any(map(preflight_checks.can_trace_us, {self._into.pid, self.container.init}))
+        lines = ["the container has CAP_SYS_PTRACE, and could take over criu"] if traces else []
+        return lines + privileges.of_files(made, self._rights.uid)
+
+    def images_need_trust(self, folder: Path, owner: int) -> list[str]:
+        return privileges.of_images(folder, 0)  # only files: the tasks are confined instead
+
+    def confine(self, folder: Path, limit: timedelta) -> list[Finding]:
+        with self._step("reading its seccomp filters"):
+            filters = rights.seccomp_filters(self._into.pid, limit)
+        confinement.tighten(folder, self._rights, filters, None if self._inherits_label else self._label)
+        return confinement.findings(confinement.needs(folder), self._rights)
+
+    def adapt(self, folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
+        if images.tasks(folder)[0].ns_pid == 1:
+            # criu makes the namespaces in which the root differed from the criu that dumped it
+            # (criu/pstree.c, prepare_pstree_kobj_ids).
+            (inventory,) = images.load(folder / "inventory.img", "inventory", "inventory_entry")
+            inventory.root_ids.pid_ns_id = 1 + max(number for _, number in inventory.root_ids.ListFields())
+            images.store(folder / "inventory.img", [inventory])
+        return container_stdio.reconnect(folder, self._then["stdio"])
+
+    @contextmanager
+    def _descriptors(self) -> Iterator[dict[str, list[int]]]:
+        """What cw-init needs of the container, by the names of its options."""
+        with ExitStack() as opened:
+
+            def kept(fd: int) -> int:
+                opened.callback(os.close, fd)
+                return fd
+
+            with self._step("fetching its descriptors"):
+                process = kept(os.pidfd_open(self._into.pid))
+                given = {
+                    "placeholder": [process],
+                    "mounts": [self._spaces["mnt"].fileno()],
+                    "join": [self._spaces[kind].fileno() for kind in _JOINED],
+                    "stdio": [kept(_fetch(process, fd)) for fd in range(3)],
+                }
+                if self._into.tether >= 0:
+                    given["tether"] = [tether := kept(_fetch(process, self._into.tether))]
+                    if not _is_tether(tether):
+                        why = f"its fd {self._into.tether} is not one of a pair of SOCK_SEQPACKET sockets"
+                        raise PlaceholderUnusableError(pid=self._into.pid, why=why)
+            yield given
+
+    def start_restorer(self, criu: Criu, folder: Path, **options: Any) -> tuple[Launched, CriuSession, int]:
+        with self._step("inspecting it"):
+            options |= {"owner": self._rights.uid, "inherited": inherited.of_process(self._into.pid)}
+        with self._descriptors() as given:
+            started = launch.start_restorer(criu, folder, **options, container=given)
+        try:
+            # criu opens and creates files as root, by names that the container can change.
+            with self._step("banning symbolic links"):
+                symlink_ban.apply(started[0].init, ban=True)
+                self._confirm_root(started[0].init)
+        except BaseException:
+            started[1].close()  # criu exits, and cw-init with it
+            raise
+        return started
+
+    def _confirm_root(self, init: int) -> None:
+        """A sandbox's user could change its mounts until cw-init had copied them."""
+        if has_nodes_root(init) or not (procfs.PROC / str(init) / "root").samefile(self.root):
+            raise PlaceholderUnusableError(pid=self._into.pid, why="its root folder has changed")
+
+    def admit(self, session: CriuSession, launched: Launched, limit: timedelta) -> None:
+        """The cgroups come last: their device rules would falsify what criu finds out about the kernel, and
+        caches for the whole node."""
+        session.until("pre-restore", limit)
+        with self._step("joining its cgroups"):
+            criu = launch.host_pid(launched.init, launched.command)
+            if procfs.namespace(criu, "mnt") != procfs.namespace(launched.init, "mnt"):
+                raise PlaceholderUnusableError(pid=self._into.pid, why="criu has not entered its mounts")
+            if self._inherits_label and lsm.label_of(criu) != self._label:
+                raise PlaceholderUnusableError(pid=self._into.pid, why="criu has another security label")
+            cgroups.join(self._into.pid, (launched.init, criu))
+        session.answer(True)
+
+    def rebuilt(self, init: int, root: int) -> None:
+        with self._step("allowing symbolic links"):
+            for pid in (init, root):
+                symlink_ban.apply(pid, ban=False)
+
+
+def landing_of(metadata: Mapping[str, Any], into: Placeholder | None) -> Landing:
+    """:raises PlaceholderUnusableError: it has exited, or is in no container."""
+    if into is not None and "container" in metadata:
+        return ContainerLanding(into, metadata["container"], mount_checks.held_paths(metadata))
+    return Landing(_misplaced(metadata, into))
+
+
+def _fetch(process: int, fd: int) -> int:
+    """A copy of a process's descriptor (pidfd_getfd(2)); /dev/null for one that is closed."""
+    copy: int = _LIBC.syscall(_PIDFD_GETFD, process, fd, 0)
+    if copy >= 0:
+        return copy
+    if (number := ctypes.get_errno()) != errno.EBADF:
+        raise OSError(number, os.strerror(number))
+    return os.open(os.devnull, os.O_RDWR)
+
+
+def _is_tether(fd: int) -> bool:
+    """Both ends must be nameless: root's messages must not reach a server of the container's choice."""
+    try:
+        end = socket.socket(fileno=fd)
+        try:
+            kind = (end.family, end.type)
+            return kind == (socket.AF_UNIX, socket.SOCK_SEQPACKET) and not (
+                end.getsockname() or end.getpeername()
+            )
+        finally:
+            end.detach()
+    except OSError:
+        return False

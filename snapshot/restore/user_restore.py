@@ -1,0 +1,150 @@
+"""A restore that an ordinary user has asked for, and can therefore time and repeat at will.
+
+criu runs as root, and opens the job's files by name. Here it follows no symbolic link. What needs a privilege
+is refused.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import pwd
+import stat
+import struct
+from collections.abc import Collection, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import absolute
+from cw_snapshot.snapshot.files.restore import missing_paths
+from cw_snapshot.snapshot.files.restore.file_changes import PourFile
+from cw_snapshot.snapshot.files.special import ghosts
+from cw_snapshot.snapshot.image_edits import skeleton
+from cw_snapshot.snapshot.kernel.access.trusted_paths import look
+from cw_snapshot.snapshot.kernel.mounts import parse_mounts
+from cw_snapshot.snapshot.kernel_files.restore import RestoredKernelFiles
+from cw_snapshot.snapshot.restore.gpu_restore import restorer
+from cw_snapshot.snapshot.restore.tree_restore import NodeRestore
+
+_KINDS = {"reg", "isk", "usk", "nlsk", "efd", "epfd", "sgfd", "tfd", "ify", "fifo", "pipe", "tty", "memfd"}
+"""Of criu/images/fdinfo.proto: the descriptors that need no privilege."""
+_REMADE = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO)
+_MOUNT_SETATTR, _NOSYMFOLLOW, _AT_RECURSIVE, _AT_FDCWD, _CLONE_FS = 442, 0x200000, 0x8000, -100, 0x200
+
+
+class RestoreNeedsRootError(CwError):
+    """Only root may restore this snapshot; nothing was started.
+
+    Fix: ask an administrator to restore it. docs/guides/users.md says what a job must avoid.
+    """
+
+    code = "restore-needs-root"
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+def restorer_for(
+    uid: int | None, metadata: Mapping[str, Any], groups: Collection[int] = ()
+) -> type[NodeRestore]:
+    """Choose the restorer for a tree that this ordinary user asks for; None for root.
+
+    :param groups: those that the user's command has.
+    """
+    usual = restorer(metadata)
+    return (
+        usual if uid is None else type("UsersRestore", (_UsersRestore, usual), {"uid": uid, "groups": groups})
+    )
+
+
+class _UsersRestore(NodeRestore):
+    uid: int
+    groups: Collection[int]
+
+    @property
+    def owner(self) -> int:
+        return self.uid
+
+    def _describe(self, metadata: Mapping[str, Any]) -> None:
+        if who := self._access.who:  # after `sg`, the command may have a group that the account lacks
+            self._access.who = replace(who, groups=tuple({*who.groups, *self.groups}))
+        super()._describe(metadata)  # no setting lets a user have root open the kernel's files
+        self._kernel = RestoredKernelFiles(metadata, self._landing.root, self.uid, trust=False)
+
+    def prepare(self, pour: PourFile, tag: str) -> None:
+        self._close_sinks()
+        found = {*_of_tasks(self.images, self.uid, self.groups), *_of_files(self.images)}
+        with suppress(FileNotFoundError):
+            if (log := look(self._output)).st_uid != self.uid and (log.st_uid or log.st_size):
+                found.add(f"{self._output} is the log of another job now")
+        if found:
+            raise RestoreNeedsRootError(evidence=sorted(found))
+        super().prepare(pour, tag)
+
+    def skeleton(self) -> None:
+        missing_paths.resolve_socket_names(self.images, self._landing.root)
+        if (session := self._session) is None:
+            session = self._launch(skeleton.pid_floor)
+            session.warm_up(self._limits.skeleton)
+        session.wait_warm(self._limits.skeleton)  # it has loaded its libraries, which takes links
+        assert self.launched is not None
+        with _without_links(self.launched.init):
+            super().skeleton()
+
+
+def _of_tasks(folder: Path, uid: int, held: Collection[int]) -> Iterator[str]:
+    """An old snapshot must not bring back a group that its owner has left."""
+    try:
+        user = pwd.getpwuid(uid)
+    except KeyError:
+        yield f"uid {uid} has no account on this node"
+        return
+    groups = {*held, *os.getgrouplist(user.pw_name, user.pw_gid)}
+    for path in folder.glob("core-*.img"):
+        for core in images.load(path, "core", "core_entry"):
+            if core.HasField("thread_core"):
+                creds = core.thread_core.creds
+                for gid in {creds.gid, creds.egid, creds.sgid, creds.fsgid, *creds.groups} - groups:
+                    yield f"a process is in group {gid}, and {user.pw_name} is not (after `sg`, use it again)"
+
+
+def _of_files(folder: Path) -> Iterator[str]:
+    deleted = ghosts.numbers(folder)
+    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
+        for kind in {field.name for field, _ in entry.ListFields()} - _KINDS - {"type", "id"}:
+            yield f"the job holds a special descriptor (criu's {kind})"
+        if entry.id in deleted and stat.S_IFMT(ghosts.head(folder, deleted[entry.id]).mode) not in _REMADE:
+            yield f"{absolute(entry.reg.name)} is deleted, and no file, folder or FIFO"
+
+
+@contextmanager
+def _without_links(pid: int) -> Iterator[None]:
+    """No symbolic link works in a process's mount namespace, but those in /proc, which criu needs. After an
+    error it stays so."""
+    mounts = parse_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes())
+    always = [os.fsencode(mount.point) for mount in mounts if "nosymfollow" in mount.flags]
+    with Path(f"/proc/{pid}/ns/mnt").open("rb") as space, ThreadPoolExecutor(1) as inside:
+        inside.submit(_enter, space.fileno()).result()
+        inside.submit(_set_links, b"/", False, _AT_RECURSIVE).result()
+        inside.submit(_set_links, b"/proc", True).result()
+        yield
+        inside.submit(_set_links, b"/", True, _AT_RECURSIVE).result()
+        for mount in always:
+            inside.submit(_set_links, mount, False).result()
+
+
+def _enter(space: int) -> None:
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.unshare(_CLONE_FS) or libc.setns(space, 0):
+        raise OSError(ctypes.get_errno(), f"setns: {os.strerror(ctypes.get_errno())}")
+
+
+def _set_links(mount: bytes, followed: bool, flags: int = 0) -> None:
+    change = struct.pack("QQ16x", *((0, _NOSYMFOLLOW) if followed else (_NOSYMFOLLOW, 0)))
+    call = ctypes.CDLL(None, use_errno=True).syscall
+    if call(_MOUNT_SETATTR, _AT_FDCWD, mount, flags, change, ctypes.c_size_t(len(change))):
+        why = os.strerror(ctypes.get_errno())
+        raise RestoreNeedsRootError(evidence=[f"mount_setattr(2), which needs Linux 5.14: {why}"])

@@ -1,0 +1,101 @@
+"""From a container's bundle and its runtime's records to a :class:`Container`."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.kernel import mounts, procfs
+from cw_snapshot.snapshot.runtimes import containerd
+from cw_snapshot.snapshot.runtimes.bundles import Bundle, docker_record
+from cw_snapshot.snapshot.runtimes.container import Container, Volume
+from cw_snapshot.snapshot.runtimes.injected_files import is_runtimes_mount
+
+_CPU_PERIOD = 100_000
+"""Microseconds; the kernel's default."""
+
+
+def describe(bundle: Bundle) -> Container:
+    """Raises one of `bundles.UNREADABLE` if the container has ended or its runtime doesn't answer."""
+    image, digest = _image(bundle)
+    return Container(
+        bundle.runtime,
+        bundle.id,
+        bundle.name,
+        bundle.init,
+        image=bundle.image or image,
+        image_digest=digest,
+        pod=bundle.pod,
+        namespace=bundle.namespace,
+        uid=host_uid(bundle.config),
+        volumes=volumes(bundle.config),
+        limits=limits(bundle.config),
+        upper=_upper(bundle),
+        own_network=procfs.namespace(bundle.init, "net") != procfs.namespace(bundle.monitor.pid, "net"),
+    )
+
+
+def host_uid(config: dict[str, Any]) -> int:
+    """The user that an OCI configuration starts its process as, as the host counts."""
+    uid = int(config["process"]["user"].get("uid", 0))
+    for mapped in config["linux"].get("uidMappings", ()):
+        if 0 <= uid - mapped["containerID"] < mapped["size"]:
+            return int(mapped["hostID"] + uid - mapped["containerID"])
+    return uid
+
+
+def volumes(config: dict[str, Any]) -> tuple[Volume, ...]:
+    """The bind mounts that the user asked for, by destination."""
+    found = {}
+    for mount in config.get("mounts", ()):
+        options = {mount.get("type"), *mount.get("options", ())}
+        point = os.path.normpath("/" + mount["destination"].lstrip("/"))
+        if options & {"bind", "rbind"} and not is_runtimes_mount(point):
+            found[point] = Volume(point, mount["source"], "ro" in options)
+    return tuple(found[point] for point in sorted(found))
+
+
+def limits(config: dict[str, Any]) -> dict[str, float]:
+    """The limits that an OCI configuration sets."""
+    memory, cpu, pids = (config["linux"].get("resources", {}).get(n, {}) for n in ("memory", "cpu", "pids"))
+    found = {
+        "memory_bytes": memory.get("limit", 0),
+        "cpus": cpu.get("quota", 0) / (cpu.get("period") or _CPU_PERIOD),
+        "pids": pids.get("limit", 0),
+    }
+    return {name: value for name, value in found.items() if value > 0}
+
+
+def _upper(bundle: Bundle) -> Path | None:
+    """From the monitor's mounts: a container can mount an overlay of its own, with any words for options."""
+    monitor = bundle.monitor
+    mount = mounts.visible_to(monitor.pid).get(monitor.resolve(bundle.folder / bundle.config["root"]["path"]))
+    if mount is None or not mount.upper:
+        return None
+    # With many layers, podman shortens the options to paths relative to the folder of all layers.
+    return monitor.root / monitor.resolve(Path(mount.point).parent.parent / mount.upper).lstrip("/")
+
+
+def _image(bundle: Bundle) -> tuple[str, str]:
+    monitor = bundle.monitor
+    if bundle.runtime == "containerd":
+        socket = monitor.root / monitor.resolve(monitor.options["-address"]).lstrip("/")
+        return containerd.image(socket, monitor.options["-namespace"], bundle.id)
+    if bundle.runtime == "docker":
+        record = docker_record(bundle)
+        return record.get("Config", {}).get("Image", ""), record.get("Image", "")
+    if bundle.runtime == "runc":
+        return "", ""
+    # podman and CRI-O share a storage library, which lists its containers two folders above their data.
+    for data in (bundle.folder, Path(monitor.options.get("--persist-dir", bundle.folder))):
+        for name in ("containers.json", "volatile-containers.json"):
+            with suppress(FileNotFoundError):
+                for record in monitor.read(data.parent.parent / name):
+                    if record["id"] == bundle.id and record.get("image"):
+                        return json.loads(record["metadata"]).get(
+                            "image-name", ""
+                        ), f"sha256:{record['image']}"
+    return "", ""

@@ -1,0 +1,222 @@
+"""Finds a container by a process, a name, a cgroup or a pod, and the job in it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import PurePosixPath
+
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot.kernel import cgroups, orphans, procfs
+from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
+from cw_snapshot.snapshot.runtimes import bundles, container_details, sandboxes
+from cw_snapshot.snapshot.runtimes.bundles import UNREADABLE, Bundle
+from cw_snapshot.snapshot.runtimes.container import Container
+
+_SHORTEST_ID = 4
+"""Fewer characters would turn a mistyped name into somebody's id."""
+_LISTED = 20
+
+
+class NoSuchContainerError(CwError):
+    """No running container on this node matches {name}.
+
+    Fix: run this as root on the container's node. Name a rootless container or a sandbox by the pid of a
+    process in it.
+    """
+
+    code = "no-such-container"
+    exit_code = ExitCode.NOT_FOUND
+
+
+class AmbiguousContainerError(CwError):
+    """Several containers match {name}.
+
+    Fix: name one by its id, or as NAMESPACE/POD/CONTAINER.
+    """
+
+    code = "ambiguous-container"
+    exit_code = ExitCode.USAGE
+
+
+class UnknownContainerError(CwError):
+    """Can't tell which container process {pid} is in: {why}.
+
+    Fix: check that the container and its runtime are running, and try again. Pods need containerd, or CRI-O
+    with conmon.
+    """
+
+    code = "unknown-container"
+    exit_code = ExitCode.REFUSED
+
+
+class NoJobInContainerError(CwError):
+    """There is no single job in {container}: its {init} has {count} children.
+
+    Fix: if the job is still starting, try again. Otherwise name its first process with `--pid`.
+    """
+
+    code = "no-job-in-container"
+    exit_code = ExitCode.REFUSED
+
+
+class ExecSessionsError(CwError):
+    """Processes were started in {container} with `exec`. A snapshot of its command would leave them out.
+
+    Fix: let them exit, or name the job's first process: `cw-snapshot take --pid PID JOB`.
+    """
+
+    code = "exec-sessions"
+    exit_code = ExitCode.REFUSED
+
+
+def of_pid(pid: int) -> Container | None:
+    """The container that a process is in; None if it lives where we do, or on the host.
+
+    :raises ProcessGoneError:
+    :raises UnknownContainerError:
+    """
+    with _reading(pid):
+        if sandboxes.place(pid) == sandboxes.place(os.getpid()):
+            return None
+        bundle = _holder(pid, bundles.running())
+        found = container_details.describe(bundle) if bundle else sandboxes.of_pid(pid)
+        return found and _checked(found)
+
+
+def by_name(text: str) -> Container:
+    """The container with this name, start of an id, or cgroup (its folder, or as in /proc/PID/cgroup).
+
+    :raises NoSuchContainerError:
+    :raises AmbiguousContainerError:
+    """
+    running = bundles.running()
+    if text.startswith("/"):
+        return _only(text, [bundle for bundle in running if _is_below(bundle.init, text)], running)
+    prefix = text.rpartition("://")[2]  # as in a pod's status
+    by_id = [bundle for bundle in running if len(prefix) >= _SHORTEST_ID and bundle.id.startswith(prefix)]
+    return _only(text, [bundle for bundle in running if text in (bundle.name, bundle.id)] or by_id, running)
+
+
+def by_pod(text: str) -> Container:
+    """The container NAMESPACE/POD[/CONTAINER]. Of a pod's several, the one that starts with cw-standby.
+
+    Raises as :func:`by_name` does.
+    """
+    parts = text.split("/")
+    if len(parts) not in (2, 3) or not all(parts):
+        raise UsageError(what=f"A pod is named NAMESPACE/POD or NAMESPACE/POD/CONTAINER, not {text!r}.")
+    running = bundles.running()
+    found = [b for b in running if [b.namespace, b.pod, b.name][: len(parts)] == parts]
+    fronted = [b for b in found if any(w.endswith("/cw-standby") for w in b.config["process"]["args"])]
+    return _only(text, fronted or found, running)
+
+
+def job_root(container: Container) -> int:
+    """The job's first process: the container's, or the child of the inits in front of it.
+
+    :raises NoJobInContainerError: an init has no child, or further ones that a take would lose.
+    """
+    pid = container.init
+    while (name := procfs.read_stat(pid).comm) in orphans.CONTAINER_INITS:
+        children = []
+        for child in orphans.living(orphans.children_by_age(pid)):
+            with suppress(ProcessGoneError):
+                children.append(procfs.read_stat(child))
+        if not children or (
+            children[1:]
+            and (children[0].comm in orphans.CONTAINER_INITS or not orphans.reaper_of(children[0].pid))
+        ):
+            evidence = [f"pid {child.pid}: {child.comm!r}" for child in children[:_LISTED]]
+            raise NoJobInContainerError(
+                container=container, init=name, count=len(children), evidence=evidence
+            )
+        pid = children[0].pid
+    return pid
+
+
+def refuse_exec_sessions(container: Container, root: int) -> None:
+    """The real job may be one of them, while the container's command, `root`, only waits.
+
+    :raises ExecSessionsError: a process has entered the container from outside.
+    """
+    with _reading(container.init):
+        mounts, found = procfs.namespace(container.init, "mnt"), []
+    for pid in sorted({int(name) for name in os.listdir(PROC) if name.isdigit()} - {container.init}):
+        with suppress(*UNREADABLE):
+            if procfs.namespace(pid, "mnt") == mounts:
+                seen = procfs.read_stat(pid)
+                if procfs.namespace(seen.ppid, "mnt") != mounts:
+                    found.append(f"pid {pid}: {seen.comm!r}")
+    if found:
+        own = f"pid {root}: {procfs.read_stat(root).comm!r}, the container's command"
+        raise ExecSessionsError(container=container, evidence=[*found[:_LISTED], own])
+
+
+@contextmanager
+def _reading(pid: int) -> Iterator[None]:
+    try:
+        yield
+    except UNREADABLE as error:
+        if procfs.has_ended(pid):
+            raise ProcessGoneError(pid=pid) from error
+        raise UnknownContainerError(pid=pid, why=str(error).rstrip(".")) from error
+
+
+def _checked(found: Container) -> Container:
+    """A pod chooses its uid freely, so it must never pass for a container of that user."""
+    with cgroups.as_on_node():
+        ours, theirs = _groups(os.getpid()), _groups(found.init)
+    if not found.pod and any("kubepods" in str(path) and path != ours[n] for n, path in theirs.items()):
+        raise UnknownContainerError(pid=found.init, why="it is in a pod that no known runtime claims")
+    return found
+
+
+def _only(text: str, found: Sequence[Bundle], running: Sequence[Bundle]) -> Container:
+    if len(found) != 1:
+        names = (("/".join(filter(None, (b.namespace, b.pod, b.name))), b) for b in found or running)
+        lines = sorted(f"running: {name} ({b.runtime}, id {b.id[:12]}, pid {b.init})" for name, b in names)
+        raise (AmbiguousContainerError if found else NoSuchContainerError)(
+            name=text, evidence=lines[:_LISTED]
+        )
+    with _reading(found[0].init):
+        return _checked(container_details.describe(found[0]))
+
+
+def _groups(pid: int) -> dict[str, PurePosixPath]:
+    """A process's cgroup in each hierarchy. Paths start at our cgroup namespace, so they may begin with `..`
+    (cgroup_namespaces(7))."""
+    lines = os.fsdecode((PROC / str(pid) / "cgroup").read_bytes()).split("\n")[:-1]
+    return {number: PurePosixPath(path) for number, _, path in (line.split(":", 2) for line in lines)}
+
+
+def _is_below(pid: int, group: str) -> bool:
+    with suppress(OSError), cgroups.as_on_node():
+        places = [*_groups(pid).values(), *cgroups.folders([pid], "memory"), *cgroups.folders([pid], "pids")]
+        return any(place.is_relative_to(group) for place in places)
+    return False
+
+
+def _own_groups(bundle: Bundle) -> Iterator[tuple[str, PurePosixPath]]:
+    """The cgroups that the runtime made for it. Its first process may have moved further down."""
+    asked = bundle.config["linux"].get("cgroupsPath") or bundle.id
+    # systemd's form is SLICE:PREFIX:NAME.
+    names = (asked.rpartition("/")[2], "-".join(asked.split(":")[1:]) + ".scope")
+    for number, path in _groups(bundle.init).items():
+        if made := [group for group in (path, *path.parents) if group.name in names]:
+            yield number, made[0]
+
+
+def _holder(pid: int, running: Sequence[Bundle]) -> Bundle | None:
+    """By cgroup, which a process can't leave: a restored job has other namespaces and parents than its
+    container. By descent where containers have no cgroup, or share one."""
+    groups, found = _groups(pid), []
+    for bundle in running:
+        with suppress(*UNREADABLE):
+            if any(groups[number].is_relative_to(group) for number, group in _own_groups(bundle)):
+                found.append(bundle)
+    if len(found) == 1:
+        return found[0]
+    inits = {bundle.init: bundle for bundle in found or running}
+    return next((inits[one] for one in (pid, *procfs.ancestors(pid)) if one in inits), None)

@@ -1,0 +1,183 @@
+"""The criu session that dumps one tree: its start, its callbacks, the hold socket, and aborting it."""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from pathlib import Path
+
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.criu.options import dump_environment, dump_options
+from cw_snapshot.snapshot.criu.session import (
+    Callback,
+    CriuDiedError,
+    CriuSession,
+    CriuTimeoutError,
+    start_criu,
+)
+from cw_snapshot.snapshot.files.special.deleted_links import NOTES
+from cw_snapshot.snapshot.image_edits import daemon_caches
+from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.native import plugin_path
+from cw_snapshot.snapshot.take.held_namespaces import Entrance
+
+
+class DumpSession:
+    """Drives one criu dump from callback to callback. Between two steps, criu waits for us.
+
+    The steps are :meth:`wait_ready`, :meth:`freeze`, :meth:`dump` and :meth:`make_shadows`, in that order.
+    Each may raise CriuFailedError, CriuDiedError or CriuTimeoutError.
+
+    :param session: a criu that has been asked for a dump.
+    :param hold: our end of the hold socket, on which the plugin waits while we copy pages.
+    """
+
+    def __init__(self, session: CriuSession, hold: socket.socket) -> None:
+        self._session = session
+        self._hold = hold
+
+    @classmethod
+    def start(
+        cls,
+        root: Member,
+        criu: Criu,
+        way: Entrance,
+        folder: Path,
+        *,
+        journal: int,
+        flags: int,
+        log_level: int,
+        started: Callable[[int], None],
+    ) -> DumpSession:
+        """Start criu in the tree's namespaces and request a dump. The job is untouched until :meth:`freeze`.
+
+        :param folder: where criu writes its images and log.
+        :param journal: descriptor of the shadow journal.
+        :param flags: descriptor of the table of mapping flags.
+        :param started: called with the pid of criu's process group before criu gets the request.
+        """
+        hold, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with theirs, ExitStack() as always, ExitStack() as on_error:
+            on_error.enter_context(hold)
+            images_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            always.callback(os.close, images_fd)
+            links = os.open(folder / NOTES, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            always.callback(os.close, links)
+            session = start_criu(
+                way.command(criu, plugin_path()),
+                environment=way.environment(folder)
+                | dump_environment(
+                    journal=journal, flags=flags, hold=theirs.fileno(), links=links, images=images_fd
+                ),
+                pass_fds=[images_fd, journal, flags, theirs.fileno(), links],
+                what="dump the job",
+                log=folder / "dump.log",
+            )
+            started(session.pid)
+            options = dump_options(root, images_fd, log_level=log_level)
+            options.external.extend(daemon_caches.external(folder))
+            way.adapt(options)
+            session.request("DUMP", options)
+            on_error.pop_all()
+        return cls(session, hold)
+
+    @property
+    def pid(self) -> int:
+        """The pid of the leader of criu's process group."""
+        return self._session.pid
+
+    @property
+    def sockets(self) -> tuple[int, int]:
+        """Our descriptors of the sockets on which criu waits for us."""
+        return self._hold.fileno(), self._session.fileno()
+
+    @property
+    def died(self) -> bool:
+        """Whether criu exited without a final response or had to be killed."""
+        return self._session.died
+
+    def wait_ready(self, limit: timedelta) -> None:
+        """Wait until criu reaches pre-dump."""
+        self._session.until("pre-dump", limit)
+
+    def freeze(self, limit: timedelta) -> None:
+        """Let criu seize every task. It dumps nothing yet."""
+        self._session.answer(True)
+        self._session.until("query-ext-files", limit)
+
+    def dump(self, limit: timedelta) -> None:
+        """Let criu write the skeleton. It then waits in post-dump and still holds the tasks."""
+        self._session.answer(True)
+        self._session.until("post-dump", limit)
+
+    def make_shadows(self, time_left: Callable[[], timedelta], copy_held: Callable[[], None]) -> None:
+        """Answer post-dump, so that criu's exit hook makes the shadows, and wait for criu to finish.
+
+        :param time_left: returns the limit for the next wait.
+        :param copy_held: called if a process got no shadow. criu holds the tasks until it returns.
+        """
+        if self.accept(time_left):
+            copy_held()
+            self.release(time_left)
+
+    def accept(self, time_left: Callable[[], timedelta]) -> bool:
+        """Answer post-dump. Returns True if the exit hook holds the tasks, False if criu has finished."""
+        self._session.answer(True)
+        return self._follow(time_left)
+
+    def release(self, time_left: Callable[[], timedelta]) -> None:
+        """End the exit hook's hold, and wait for criu to finish."""
+        try:
+            self._hold.send(b"G")
+        except OSError:
+            self._follow(time_left)  # raises if criu has died, and did not merely stop waiting
+            raise
+        self._follow(time_left)
+
+    def _follow(self, time_left: Callable[[], timedelta]) -> bool:
+        session, hold = self._session, self._hold
+        sources: list[socket.socket | CriuSession] = [hold, session]
+        while True:
+            limit = time_left()
+            ready, _, _ = select.select(sources, [], [], limit.total_seconds())
+            if not ready:
+                raise CriuTimeoutError(stage="the shadows", seconds=limit.total_seconds())
+            if hold in ready:
+                if hold.recv(1) == b"H":
+                    return True
+                sources.remove(hold)
+                continue
+            event = session.next("the shadows", limit)
+            if not isinstance(event, Callback):
+                break
+            session.answer(True)
+        if not event.success:
+            raise session.failure(event)
+        return False
+
+    def give_up(self, limit: timedelta, refuse: Callable[[], None]) -> None:
+        """Make criu undo its dump and exit.
+
+        :param limit: criu is killed after this time, which may harm the job.
+        :param refuse: raises if the guard has taken over the abort.
+        :raises CriuDiedError: criu died or had to be killed.
+        """
+        with suppress(OSError):
+            self._hold.shutdown(socket.SHUT_WR)  # the exit hook may be holding the tasks
+        try:
+            self._session.give_up(limit)
+            self._session.close()
+        except CwError as error:
+            refuse()
+            self._session.kill()
+            raise error if isinstance(error, CriuDiedError) else self._session.death() from error
+
+    def close(self) -> None:
+        """Close both sockets and reap criu."""
+        self._hold.close()  # first: criu can't exit while the plugin waits here
+        self._session.close()

@@ -1,0 +1,86 @@
+"""Restoring a tree's GPU state after both its take and its cw-gpu died."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import timedelta
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu import pending_memory as gpu_owed
+from cw_snapshot.snapshot.gpu.backend import GpuLostError
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend, describe
+from cw_snapshot.snapshot.guard import refuse_overlap
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.native import program
+from cw_snapshot.snapshot.timing import gpu_copy
+from cw_snapshot.snapshot.work_folder import entry_lock
+
+_DRIVERS_THREAD = re.compile("cuda[0-9a-f]{11}")
+
+
+class GpuHeldError(CwError):
+    """The processes are held by a debugger, or by cw-gpu, which restores their GPU memory as soon as they can
+    run.
+
+    Fix: `kill -CONT` those that are stopped, and wait.
+    """
+
+    code = "gpu-held"
+    exit_code = ExitCode.REFUSED
+
+
+def cuda_processes(tree: Tree) -> list[int]:
+    """The processes with an active CUDA driver, even if they have no GPU open right now."""
+    found = []
+    for member in tree.living:
+        with suppress(procfs.ProcessGoneError):
+            names = [procfs.read_stat(tid).comm for tid in procfs.thread_ids(member.pid)]
+            if any(map(_DRIVERS_THREAD.fullmatch, names)):
+                found.append(member.pid)
+    return found
+
+
+def bring_back(tree: Tree) -> list[int]:
+    """Resume a tree's CUDA processes with their GPU memory, from any state. Returns their pids.
+
+    :raises TreeBusyError, GpuHeldError: somebody else is already doing so.
+    :raises GpuMemoryGoneError: others use their GPU memory.
+    :raises GpuLostError: one could not be restored.
+    """
+    with entry_lock():
+        refuse_overlap(tree)
+    pids = cuda_processes(tree)
+    _refuse_held(pids)
+    if pids:
+        with suppress(gpu_inventory.NoInventoryError):
+            gpu_inventory.wait_for(gpu_owed.wanted_by(pids), timedelta(), CudaBackend.inventory)
+        _back(pids)
+        gpu_owed.forget(pids)
+    return pids
+
+
+def _refuse_held(pids: Sequence[int]) -> None:
+    holders = {pid: procfs.status(pid)["TracerPid"] for pid in pids}
+    if evidence := [f"pid {pid} is held by pid {holder}" for pid, holder in holders.items() if holder != "0"]:
+        raise GpuHeldError(evidence=evidence)
+
+
+def _back(pids: Sequence[int]) -> None:
+    # What was on the GPUs is in the processes' memory.
+    limit = gpu_copy(sum(int(procfs.status(pid)["VmRSS"].split()[0]) << 10 for pid in pids))
+    words = ["back", "--limit", str(round(limit.total_seconds() * 1000)), *map(str, pids)]
+    # Ctrl-C must not interrupt a driver call. So use a separate session, and avoid `run`, which would kill
+    # it.
+    process = subprocess.Popen([program("cw-gpu"), *words], stdout=subprocess.PIPE, start_new_session=True)
+    output, _ = process.communicate()
+    if not output:
+        raise GpuLostError(evidence=[f"cw-gpu exited with status {process.returncode}"])
+    answer = json.loads(output.splitlines()[-1])
+    if not answer["ok"]:
+        raise GpuLostError(evidence=[answer["why"], *map(describe, answer["processes"])])

@@ -1,0 +1,270 @@
+"""Taking one tree whose processes use GPUs.
+
+GPU memory moves to host memory before the usual take, and back after it:
+
+    open      claim the tree -> lock ALL -> checkpoint ALL -> what any take does; now the tree has no GPU
+    stop      SIGSTOP; the threads that were held go into it
+    go        held again -> SIGCONT -> restore ALL -> unlock ALL
+
+Everything between is the take of a tree without GPUs, and such trees never come here.
+`prepare`, `lock` and `hold` are called before `open`, and `restore` and `release` instead of `go`, each once
+all nodes have finished the previous step.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.cost.predict import JobFacts
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.gpu import access as gpu_access
+from cw_snapshot.snapshot.gpu import forks, rdma
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu import pending_memory as gpu_owed
+from cw_snapshot.snapshot.gpu.backend import (
+    AmdBackend,
+    GpuBackend,
+    GpuLostError,
+    GpuStepFailedError,
+    GpuWaitsError,
+    NoGpu,
+)
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
+from cw_snapshot.snapshot.gpu.inventory import Gpu, GpuMemoryGoneError, NoInventoryError
+from cw_snapshot.snapshot.guard import refuse_overlap
+from cw_snapshot.snapshot.preflight.gpu import gpu_findings
+from cw_snapshot.snapshot.preflight.job import job_checks as preflight
+from cw_snapshot.snapshot.preflight.job.isolation_findings import FROZEN_CODE
+from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.timing import PauseTimes, gpu_copy
+from cw_snapshot.snapshot.work_folder import entry_lock
+
+PREPARE = timedelta(seconds=60)
+LOCK = timedelta(seconds=30)
+"""Time limit for queued GPU work to finish."""
+_THREADS = timedelta(seconds=10)
+
+
+@dataclass(slots=True)
+class GpuPauseTimes(PauseTimes):
+    """Seconds since the GPU lock was requested. A GPU job's pause starts there and ends when its GPU memory
+    is back."""
+
+    locked: float = 0.0
+    held: float = 0.0
+    """GPU memory is in host memory."""
+
+    def to_json(self) -> dict[str, float]:
+        return {**PauseTimes.to_json(self), "locked": round(self.locked, 6), "held": round(self.held, 6)}
+
+
+def _of_job(pids: Sequence[int], gpus: Sequence[Gpu]) -> list[Gpu]:
+    if own := gpu_access.may_open(pids, gpus):
+        return own
+    raise NoInventoryError(why=f"pid {pids[0]} may open none of the {len(gpus)} that the caller sees")
+
+
+class GpuNodeTake(NodeTake):
+    """A :class:`NodeTake` of a tree that may use GPUs."""
+
+    _gpu: GpuBackend = NoGpu()
+    """Holds the processes that use GPUs, until everything is restored."""
+    _lost: CwError | None = None
+    """The GPU state is lost. We report it at the end, because the snapshot may still become durable."""
+    _ended = False
+    _restored = False
+    _copy = timedelta()
+    _begun = _locked = _held = 0.0
+    _node_gpus: Sequence[Gpu] = ()
+    _gpus: Sequence[Gpu] = ()
+    """Those that the job may open, with the memory that is its own."""
+    _rdma: Sequence[str] = ()
+    """The devices that were open before NCCL went down."""
+    _to_restore: Sequence[Mapping[str, int]] = ()
+    _wanted: Mapping[str, int] = {}
+    """Bytes by UUID that the processes have freed."""
+
+    def preflight(self, job: JobFacts) -> list[Finding]:
+        with entry_lock():
+            refuse_overlap(self.tree)  # its threads are held, and the driver may hang when it is asked
+        found = [finding for finding in super().preflight(job) if finding.code != preflight.GPU_CODE]
+        if any(finding.code == FROZEN_CODE for finding in found):
+            return found  # the helper that finds the job's GPUs would freeze too
+        facts = forks.settled(self.tree)
+        self._rdma = rdma.in_use((path for one in facts for path in one.files), self._root_dir)
+        if users := CudaBackend.find(facts):
+            gpus = _of_job(users, CudaBackend.inventory())
+            self._gpus = gpu_inventory.charged(gpus, gpu_inventory.contexts(), users)
+            self.gpu_bytes = sum(gpu.used for gpu in self._gpus)
+            found += gpu_findings.about_driver()
+            found += gpu_findings.findings(
+                facts, self._gpus, 0 if self._limits.pause is None else job.private_bytes
+            )
+            found += gpu_findings.bystanders(facts, without_cuda(users))
+        return sorted(found, key=lambda finding: -finding.severity)
+
+    def prepare(self) -> None:
+        """Find the processes that use GPUs; they keep running.
+
+        :raises TreeBusyError: another take may hold them.
+        """
+        _, guard = self.claim()
+        self._tuning.look(self.tree)  # `open` comes after the GPUs' pause has begun
+        facts = forks.settled(self.tree)
+        for backend in (AmdBackend, CudaBackend):  # backends that refuse come first
+            if users := backend.find(facts):
+                guard.gpus(held=True)
+                self._copy = self._copy_limit()  # until the lock there is nothing to bring back
+                self._gpu = backend(users, self._guard_log)
+                self._gpu.prepare(PREPARE)
+        self._to_restore = self._gpu.for_restore()
+
+    def _copy_limit(self) -> timedelta:
+        return gpu_copy(sum(gpu.used for gpu in self._gpus), self._limits.gpu_seconds_per_byte)
+
+    def lock(self) -> None:
+        """Finish queued GPU work and block new work."""
+        self.drain.begin(self.tree, self.claim()[1].lock_table)  # held threads accept nothing
+        self._begun = time.monotonic()
+        self._gpu.lock(LOCK)
+        self._locked = time.monotonic()
+        # Not before the lock: until then the job may allocate more. And not in hold(), which must hold
+        # the threads at once: nvidia-smi can take longer than the lease of NCCL's ranks.
+        if self._gpu.pids:
+            self._measure([int(pid) for pid in self._gpu.pids])
+        self._copy = self._copy_limit()
+
+    def _measure(self, pids: Sequence[int]) -> None:
+        """The pause has begun, so what the preflight has found out is not asked again."""
+        self._node_gpus = self._gpu.inventory()
+        own = {gpu.uuid for gpu in self._gpus or _of_job(pids, self._node_gpus)}
+        running = gpu_inventory.contexts() if any(gpu.shared for gpu in self._gpus) else []
+        self._gpus = gpu_inventory.charged([gpu for gpu in self._node_gpus if gpu.uuid in own], running, pids)
+
+    def hold(self) -> None:
+        """Move GPU memory into host memory."""
+        self._gpu.checkpoint(self._copy)
+        if left := self._gpu.find(forks.settled(self.tree)):
+            what = "still has a GPU's device files open; criu can't dump them"
+            raise GpuStepFailedError(step="checkpoint", evidence=[f"pid {pid} {what}" for pid in left])
+        self._wanted = gpu_inventory.released(self._gpus, self._gpu.inventory())
+        self._held = time.monotonic()
+
+    def stop(self) -> None:
+        if self._guard is not None:
+            # If we die, the threads must be held before they may run.
+            for pid in self._gpu.pids:
+                self._guard.stopped_before(int(pid))
+            self._gpu.guarded_by(self._guard.pid)
+        super().stop()
+        self._gpu.open(_THREADS)
+
+    def go(self) -> None:
+        self.restore()
+        self.release()
+
+    def restore(self) -> None:
+        """Resume the job and restore its GPU memory. Threads stay held and calls stay blocked."""
+        # The driver frees its copy of the GPU memory, which then lives on in the shadows alone.
+        self._shrinking = frozenset(map(int, self._gpu.pids))
+        # Without it a thread may crash before the GPU memory is back, but the job must resume.
+        with suppress(GpuStepFailedError):
+            self._gpu.close(_THREADS)
+            self._go_on = frozenset(map(int, self._gpu.pids))
+        super().go()
+        self._restore_memory()
+
+    def _restore_memory(self) -> None:
+        """Try once; :meth:`end` reports any failure."""
+        if self._restored or self._lost is not None:
+            return
+        try:
+            # The memory may be free anyway, and without it the job is lost.
+            with suppress(NoInventoryError):
+                gpu_inventory.wait_for(self._wanted, self._copy, self._gpu.inventory)
+            self._restored = True
+            with suppress(GpuStepFailedError):  # the unlock retries, and reports a failure
+                self._gpu.restore(self._copy)
+        except GpuMemoryGoneError as error:
+            self._lost = error
+
+    def release(self) -> None:
+        """The pause is over."""
+        if not self._gpu.pids:
+            return
+        self._bring_back()
+        before = self.times.begin - self._begun
+        marks = {name: before + getattr(self.times, name) for name in ("stopped", "frozen", "dumped", "read")}
+        self.times = GpuPauseTimes(
+            begin=self._begun,
+            **marks,
+            shadowed=before + self.times.shadowed,
+            went=time.monotonic() - self._begun,
+            locked=self._locked - self._begun,
+            held=self._held - self._begun,
+        )
+
+    def _bring_back(self) -> None:
+        gpu = self._gpu
+        if not gpu.pids:
+            return
+        dismiss: Callable[[], None] = gpu.end
+        try:
+            self._restore_memory()
+            if self._lost is None:
+                gpu.unlock(self._copy)
+        except GpuLostError as error:
+            self._lost = error
+        except GpuWaitsError as error:
+            dismiss = gpu.leave
+            self.notes.append(
+                Finding("gpu-waits", Severity.WARNING, error.message, "; ".join(error.evidence), error.fix)
+            )
+        if isinstance(self._lost, GpuMemoryGoneError):
+            with suppress(OSError):
+                gpu_owed.keep(map(int, gpu.pids), self._wanted)
+            # Everything is still in host memory. Threads that ran without their GPUs would crash.
+            with suppress(GpuStepFailedError):
+                gpu.open(_THREADS)
+        self._gpu = NoGpu()  # not before: after a signal abort() has to do it
+        dismiss()
+        if self._guard is not None:
+            self._guard.gpus(held=False)
+
+    def kill(self) -> None:
+        super().kill()
+        gpu, self._gpu = self._gpu, NoGpu()
+        gpu.end()  # nothing has to come back, and others may use the GPUs by now
+
+    def metadata(self) -> dict[str, Any]:
+        found = super().metadata()
+        if self._to_restore:
+            found["gpu"] = {
+                "processes": self._to_restore,
+                "gpus": [{"uuid": g.uuid, "name": g.name, "total": g.total} for g in self._node_gpus],
+                "bytes": dict(self._wanted),
+            }
+            # Beside `gpu`: older agents refuse a new name within it, and expect the node's GPUs there.
+            found["job_gpus"] = [gpu.uuid for gpu in self._gpus]
+            if self._rdma:
+                found["rdma_devices"] = list(self._rdma)
+        return found
+
+    def end(self) -> None:
+        """Also raises :class:`GpuLostError`, after all cleanup."""
+        self._bring_back()  # first: until then no other take may begin
+        super().end()
+        self._ended = True
+        lost, self._lost = self._lost, None
+        if lost is not None:
+            raise lost
+
+    def abort(self) -> None:
+        if not self._ended:  # a loss reported by end() is no reason to undo finished work
+            super().abort()

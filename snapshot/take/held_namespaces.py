@@ -1,0 +1,145 @@
+"""How criu is started so that it can dump a tree: as root, in the tree's namespaces, once we trust them."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.containers import confinement, namespaces, preflight_checks
+from cw_snapshot.snapshot.containers import stdio as container_stdio
+from cw_snapshot.snapshot.containers.namespaces import MountNamespace, Namespace, UserNamespace
+from cw_snapshot.snapshot.criu.binary import Criu, rpc
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.metadata.describe import CONTAINER_SCHEMA
+from cw_snapshot.snapshot.native import outside_library, tool
+from cw_snapshot.snapshot.network import netns
+from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
+from cw_snapshot.snapshot.runtimes import lookup
+from cw_snapshot.snapshot.runtimes.container import Container
+
+_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
+_NSENTER = {"pid": "--pid", "net": "--net", "mnt": "--mount"}
+_OF_CONTAINERS = ("pid", "net", "uts", "ipc", "cgroup")
+
+
+class NamespaceChangedError(CwError):
+    """Process {pid} moved to another namespace ({kinds}) after the take had checked it. The job keeps
+    running.
+
+    Fix: the job keeps changing namespaces; take it once it has finished starting.
+    """
+
+    code = "namespace-changed"
+    exit_code = ExitCode.ABORTED
+
+
+@dataclass(frozen=True, slots=True)
+class Entrance:
+    """The checked namespaces of a tree. Keep it until criu has exited: it holds them open."""
+
+    root: int
+    namespaces: tuple[Namespace, ...]
+
+    def command(self, criu: Criu, preload: Path | None) -> list[str]:
+        """The command line of `criu swrk`, still without the descriptor number."""
+        options = [f"{_NSENTER[n.kind]}={n.path}" for n in self.namespaces if not n.is_ours]
+        entering = [tool("nsenter", _PATH), *options, "--"] if options else []
+        return [*entering, *criu.command("swrk", preload=preload)]
+
+    def environment(self, runtime_dir: Path) -> dict[str, str]:
+        """Only what criu needs: it would read HOME and CRIU_CONFIG_FILE."""
+        return {"PATH": _PATH, "XDG_RUNTIME_DIR": str(runtime_dir)}
+
+    def adapt(self, options: Any) -> None:
+        """Complete the options of the dump."""
+
+    def metadata(self, folder: Path) -> dict[str, Any]:
+        """What the tree's metadata says about its place. `folder` has criu's images."""
+        return {}
+
+    def confirm(self) -> None:
+        """Call it when criu has frozen the tree: next, criu enters any namespace of the root that is not its
+        own and runs tar and ip for it. It refuses a user namespace below the root itself (criu/namespaces.c).
+
+        :raises NamespaceChangedError: the root has left one of the checked namespaces.
+        """
+        if left := [n.kind for n in self.namespaces if not n.has(self.root)]:
+            raise NamespaceChangedError(pid=self.root, kinds=", ".join(left))
+
+
+@dataclass(frozen=True, slots=True)
+class ContainerEntrance(Entrance):
+    """criu joins a container's namespaces, but keeps our files and user namespace
+    (criu_cow_c/dump_fixes/container_dump.c)."""
+
+    ns_root: int
+    container: Container
+    stdio: container_stdio.Stdio
+    interfaces: dict[str, list[str]]
+
+    def command(self, criu: Criu, preload: Path | None) -> list[str]:
+        options = [f"--{n.kind}={n.path}" for n in self.namespaces if n.kind in _OF_CONTAINERS]
+        return [
+            *(tool("nsenter", _PATH), *options, "--"),
+            *(tool("unshare", _PATH), "--mount-proc", "--"),
+            *criu.command("swrk", preload=f"{outside_library()}:{preload or ''}"),
+        ]
+
+    def environment(self, runtime_dir: Path) -> dict[str, str]:
+        return Entrance.environment(self, runtime_dir) | {"CW_OUTSIDE": str(self.ns_root)}
+
+    def adapt(self, options: Any) -> None:
+        options.external.extend(self.stdio.external)
+        options.manage_cgroups = True
+        options.manage_cgroups_mode = rpc().IGNORE
+
+    def metadata(self, folder: Path) -> dict[str, Any]:
+        ours = {
+            "interfaces": self.interfaces,
+            "stdio": self.stdio.streams,
+            "needs": confinement.needs(folder),
+        }
+        return {"schema": CONTAINER_SCHEMA, "container": self.container.to_json() | ours}
+
+
+def container_of(root: int) -> Container | None:
+    """The container of a tree. None also if /proc doesn't show its root folder: preflight says why."""
+    return lookup.of_pid(root) if os.access(procfs.PROC / str(root) / "root", os.F_OK) else None
+
+
+def way_into(tree: Tree, container: Container | None) -> Entrance:
+    """Like :func:`entrance`, for a tree that may be in a container."""
+    root = tree.root
+    if container is None:
+        return entrance(root.pid)
+    try:
+        held = tuple(Namespace(root.pid, kind) for kind in (*_OF_CONTAINERS, "mnt", "user"))
+        if obstacles := preflight_checks.obstacles(root.pid):
+            raise PreflightRefusedError(obstacles)
+    except (FileNotFoundError, ProcessLookupError) as error:
+        raise procfs.ProcessGoneError(pid=root.pid) from error
+    with netns.network_of(root.pid):
+        interfaces = netns.addresses()
+    stdio = container_stdio.survey(tree, container.init)
+    return ContainerEntrance(root.pid, held, root.ns_pid, container, stdio, interfaces)
+
+
+def entrance(root: int) -> Entrance:
+    """Open and check the namespaces of the tree of `root`.
+
+    :raises PreflightRefusedError: its namespaces belong to somebody else. This holds regardless of
+        preflight's results or options.
+    :raises ProcessGoneError: it has exited.
+    """
+    try:
+        pids, network, mounts = Namespace(root, "pid"), Namespace(root, "net"), MountNamespace(root)
+        users = UserNamespace(root)  # last: a user must leave ours, for good, to make any of the others
+    except (FileNotFoundError, ProcessLookupError) as error:
+        raise procfs.ProcessGoneError(pid=root) from error
+    if why := users.why_foreign() or mounts.why_foreign():
+        raise PreflightRefusedError([namespaces.refusal(root, why)])
+    return Entrance(root, (pids, network, mounts, users))

@@ -1,0 +1,178 @@
+"""The files and folders of one tree, through the phases of its take."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu.images import files_mapped_for_writing
+from cw_snapshot.snapshot.files import locked_files
+from cw_snapshot.snapshot.files import records as file_records
+from cw_snapshot.snapshot.files.access import access_modes
+from cw_snapshot.snapshot.files.container import standby_libraries
+from cw_snapshot.snapshot.files.container.changes_take import TakenChanges
+from cw_snapshot.snapshot.files.contents import CarriedBytes
+from cw_snapshot.snapshot.files.restore.comparison import outputs_of
+from cw_snapshot.snapshot.files.special import deleted_links as linked_files
+from cw_snapshot.snapshot.files.take import file_capture as file_evidence
+from cw_snapshot.snapshot.files.take import required_paths
+from cw_snapshot.snapshot.files.take.large_files import LargeFiles
+from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolders
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.libraries.restore import lacks_folder
+from cw_snapshot.snapshot.libraries.take import LibraryBytes, TakenLibraries
+from cw_snapshot.snapshot.metadata import privileges
+from cw_snapshot.snapshot.metadata.describe import RootFacts
+from cw_snapshot.snapshot.output import log_pipe
+from cw_snapshot.snapshot.preflight import access_findings, restorability
+
+
+class TakenFiles:
+    """Call the methods in the order they are defined.
+
+    :param root: our path to the job's file system root.
+    :param goes_on: the job keeps running after the take.
+    :param carry_size: bytes of large written files to copy. None for a move, which needs no proof of them.
+    """
+
+    def __init__(self, root: Root, *, goes_on: bool, carry_size: int | None = None) -> None:
+        self._root = root
+        self._goes_on = goes_on
+        self._large = LargeFiles(root, carry_size or 0)
+        self._protects = goes_on and carry_size is not None
+        self._holding = ExitStack()
+        self._evidence = file_evidence.StopEvidence([], {})
+        self._findings: list[Finding] = []
+        self._libraries: dict[str, Any] = {}
+        self._copies = TakenLibraries()
+        self._changes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
+        self._held: list[file_records.FileRecord] = []
+        """The job's files that come with the container's changes, and need no other evidence."""
+        self._locked: list[str] = []
+        self._opens: dict[str, int] = {}
+        self.is_own_folder: dict[str, bool] = {}
+        """What is known of the temporary folders; see :class:`TemporaryFolders`."""
+        self.records: list[file_records.FileRecord] = []
+        self.places: list[required_paths.Place] = []
+
+    def preflight(self) -> list[Finding]:
+        """Findings about what a container has written."""
+        return self._changes.preflight() if self._changes else []
+
+    def foresee(self, processes: Sequence[ProcessFacts], job: RootFacts) -> int:
+        """The bytes of large written files that the pause will probably copy."""
+        return self._large.foresee(processes, outputs_of(job.stdio))
+
+    def prepare(self, images: Path, mapped: Collection[str]) -> None:
+        """Before the pause: read ahead large files, and what a container has written.
+
+        :param mapped: files that are mapped shared and writable.
+        """
+        if self._changes:
+            self._changes.read_ahead({*mapped, *linked_files.written(images)})
+        self._large.read_ahead()
+        if self._protects:
+            self._large.protect(mapped)
+
+    def stopped(self) -> None:
+        """The job has stopped: catch up with it in the background."""
+        if self._changes:
+            self._changes.catch_up()
+
+    def at_stop(self, images: Path, left: Callable[[], timedelta]) -> None:
+        """In the pause; see :func:`.files.evidence.at_stop`."""
+        found, ids = file_records.records(images), files_mapped_for_writing(images)
+        mapped = {record.path for record in found if record.id in ids}
+        if changes := self._changes:
+            changes.wait(left)
+            self._held = [
+                replace(changes.described(r), mapped=r.path in mapped) for r in found if r.path in changes
+            ]
+            found = [r for r in found if r.path not in changes]
+        self._evidence = file_evidence.at_stop(found, self._root, mapped, left, self._large, self._holding)
+
+    def carry(self, images: Path, job: RootFacts, tree: Tree) -> dict[str, CarriedBytes]:
+        """Right after the pause: the bytes to store, by stream name; see
+        :func:`.files.evidence.soon_after`."""
+        outputs = outputs_of(job.stdio)
+        self._add_log(images, job)
+        with self._holding:
+            self._evidence = file_evidence.soon_after(
+                self._evidence, self._root, outputs=outputs, began=job.began, goes_on=self._goes_on
+            )
+        self._find_places(images, job, [member.pid for member in tree.living])
+        self._locked = locked_files.imaged(images, self._evidence.records)
+        carried = [
+            r for r in self._evidence.records if r.carried and not r.our_launcher and r.path not in outputs
+        ]
+        self._findings += privileges.findings(images, carried, job.uid)
+        self._opens = access_modes.of_others(images)
+        if not (self._changes and isinstance(self._root, ContainerRoot)):
+            return self._evidence.carried
+        self._findings += restorability.about_deleted(images, self._root)
+        self._libraries, ours = standby_libraries.take(self._evidence.records, self._root)
+        return self._evidence.carried | ours | self._changes.streams([r.path for r in self._held])
+
+    def copy_libraries(self, images: Path, members: Iterable[Member], budget: int) -> dict[str, LibraryBytes]:
+        """The mapped libraries to store, by stream name. Read them before :meth:`complete`."""
+        if isinstance(self._root, ContainerRoot):
+            return {}
+        return self._copies.open(images, members, self._evidence.records, budget)
+
+    def complete(self, job: RootFacts) -> list[Finding]:
+        """Finish :attr:`records`. Returns what would prevent a restore."""
+        self.records = file_evidence.after_go(self._evidence, self._root)
+        copied = self._copies.copied
+        needed = [r for r in self.records if r.path not in copied or lacks_folder(r, self._root)]
+        found = restorability.findings(
+            needed, self.places, self._root, job, self._locked, goes_on=self._goes_on
+        )
+        found += access_findings.findings(self.records, self._opens, self._root, job, self.places)
+        if self._changes:
+            self.records += self._held
+            found += self._changes.findings() + restorability.about_changed(self._held)
+        return found + self._findings
+
+    def since(
+        self, earlier: Iterable[file_records.FileRecord], images: Path, job: RootFacts
+    ) -> dict[str, CarriedBytes]:
+        """In the pause of a move, instead of :meth:`carry` and :meth:`complete`; see
+        :func:`.files.evidence.since`."""
+        self._add_log(images, job)
+        self._evidence = file_evidence.since(earlier, self._evidence, self._root)
+        self.records = self._evidence.records
+        self._find_places(images, job)
+        return self._evidence.carried
+
+    def metadata(self) -> dict[str, Any]:
+        """Additions to the tree's metadata."""
+        if self._changes:
+            return self._changes.metadata(r.path for r in self._held) | self._libraries
+        return self._copies.metadata()
+
+    def close(self) -> None:
+        """End any work in the background."""
+        self._holding.close()
+        self._copies.close()
+        if self._changes:
+            self._changes.close()
+
+    def _add_log(self, images: Path, job: RootFacts) -> None:
+        if job.log:
+            self._evidence.records.extend(log_pipe.to_file(images, job.log))
+
+    def _find_places(self, images: Path, job: RootFacts, pids: Collection[int] = ()) -> None:
+        folders = TemporaryFolders(job.tmpdir, self._root, job.began, job.uid, self.is_own_folder)
+        needed = folders.find((record.path for record in self._evidence.records), pids)
+        self._findings += folders.findings
+        needed += required_paths.imaged(images, self._root)
+        self.places = required_paths.read(needed, self._root, job.began, self._evidence.records)
+        if self._changes:
+            self.places = [place for place in self.places if place.path not in self._changes]

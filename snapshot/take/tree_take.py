@@ -1,0 +1,417 @@
+"""Taking one tree: from the open criu session to shadows whose pages can be read after the pause.
+
+The order keeps the pause short and the snapshot consistent:
+
+    open      everything slow that may happen while the job runs
+    stop      SIGSTOP, top-down
+    skeleton  criu dumps all but the private pages and waits in post-dump
+    shadow    criu's exit hook forks a shadow of every process, before criu detaches
+              (where they might outgrow a limit that would harm the job, storing begins here)
+    go        SIGCONT, leaf-first: the pause is over
+    streams   what the repository has to store
+    end       shadows and work files are removed
+
+`abort` undoes everything from any point before `go`. No phase blocks longer than its limit.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from contextlib import nullcontext, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.containers.namespaces import root_of
+from cw_snapshot.snapshot.cost.predict import JobFacts
+from cw_snapshot.snapshot.criu import images, orphans
+from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
+from cw_snapshot.snapshot.descriptors import image_findings, needs
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.guard import Guard, claim, put_right, stop_for_dump
+from cw_snapshot.snapshot.image_edits import repairs, skeleton
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.libraries.budget import BUDGET
+from cw_snapshot.snapshot.memory.shadows import vm_flags
+from cw_snapshot.snapshot.memory.shadows.journal import Fault, Journal, PluginStats, State
+from cw_snapshot.snapshot.memory.shadows.memory_watch import MemoryWatch
+from cw_snapshot.snapshot.memory.shadows.shadow_pages import ShadowPages, Stream
+from cw_snapshot.snapshot.memory.shadows.task_memory import TaskMemory
+from cw_snapshot.snapshot.memory.shadows.vm_flags import Foresight
+from cw_snapshot.snapshot.metadata import describe
+from cw_snapshot.snapshot.network.translation import real_addresses
+from cw_snapshot.snapshot.preflight import restorability
+from cw_snapshot.snapshot.preflight.job import headroom, kernel_file_findings, orphan_findings
+from cw_snapshot.snapshot.preflight.job import job_checks as preflight
+from cw_snapshot.snapshot.take.dump_session import DumpSession
+from cw_snapshot.snapshot.take.held_namespaces import Entrance, container_of, way_into
+from cw_snapshot.snapshot.take.image_streams import image_streams
+from cw_snapshot.snapshot.take.taken_files import TakenFiles
+from cw_snapshot.snapshot.take_errors import PauseExceededError, ShadowMakerFailedError
+from cw_snapshot.snapshot.tcp.drain import Drain
+from cw_snapshot.snapshot.timing import Limits, PauseTimes
+from cw_snapshot.snapshot.tuning.capture import Survey
+from cw_snapshot.snapshot.work_folder import WorkFolder
+
+_SPARE_ROOM = 1024
+"""Room for processes that start between preflight and the stop."""
+
+
+class NodeTake:
+    """One take of one tree.
+
+    :param tree: the tree as found; it may still change.
+    :param name: this take's name, unique on the node; names its work folder.
+    :param log_level: criu's log level.
+    :param guard_log: file in which the guard logs its actions, if any.
+    :param fault: test switch for the shadow maker.
+    :param alone: the tree is the whole job.
+    :param carry_size: see :class:`TakenFiles`.
+    :param library_bytes: the budget for copies of mapped libraries.
+    """
+
+    _drain_for = "take"
+
+    def __init__(
+        self,
+        tree: Tree,
+        *,
+        criu: Criu,
+        name: str,
+        limits: Limits,
+        guard_log: Path = Path(os.devnull),
+        log_level: int = LOG_LEVEL,
+        fault: Fault | None = None,
+        alone: bool = True,
+        carry_size: int | None = None,
+        library_bytes: int = BUDGET,
+    ) -> None:
+        self.tree = tree
+        self._library_bytes = library_bytes
+        self._criu = criu
+        self._name = name
+        self._limits = limits
+        self._guard_log = guard_log
+        self._log_level = log_level
+        self._fault, self._alone = fault, alone
+        ours = trees.root_folder(tree.root.pid)
+        self.container = box = container_of(tree.root.pid)
+        """The container that the tree runs in, if we are outside."""
+        self._root_dir = root_of(tree.root.pid, box) if box else ours
+        self._space = 0
+        self._way: Entrance | None = None
+        self._foresight: dict[int, Foresight] = {}
+        self._work: WorkFolder | None = None
+        self._session: DumpSession | None = None
+        self._journal: Journal | None = None
+        self._pages: ShadowPages | None = None
+        self._memory: dict[int, TaskMemory] = {}
+        self._files = TakenFiles(self._root_dir, goes_on=limits.pause is not None, carry_size=carry_size)
+        self._processes: list[dict[str, Any]] = []
+        self._threads: list[tuple[int, int]] = []
+        self._root_facts: describe.RootFacts | None = None
+        self._foreseen: set[str] = set()
+        self._tuning = Survey()
+        self._stopped = False
+        self._guard: Guard | None = None
+        self._watch: MemoryWatch | None = None
+        self._to_repair = False
+        self._stood_still = timedelta()
+        self._go_on: frozenset[int] = frozenset()
+        """Pids that resume by themselves."""
+        self._shrinking: frozenset[int] = frozenset()
+        """Pids whose shadows free their pages as they are read."""
+        self.drain = Drain(self._drain_for, name, limits.open, alone=alone)
+        self.times = PauseTimes()
+        self.without_shadow: list[str] = []
+        """Processes whose pages were read during the stop, and why."""
+        self.gpu_bytes = 0
+        """Bytes in use on the machine's GPUs, if :meth:`preflight` has found that the job uses any."""
+        self.large_file_bytes = 0
+        """What :meth:`preflight` expects the pause to copy of files on a disk."""
+        self.notes: list[Finding] = []
+        """Findings for the user about the job or its snapshot."""
+
+    @property
+    def _images(self) -> Path:
+        assert self._work is not None, "open() comes first"
+        return self._work.path / "images"
+
+    @property
+    def log(self) -> Path | None:
+        """criu's log, between :meth:`open` and :meth:`end`."""
+        return self._images / "dump.log" if self._work is not None else None
+
+    # -- before the pause ---------------------------------------------------------------
+
+    def preflight(self, job: JobFacts) -> list[Finding]:
+        """Findings about the job; nothing is changed.
+
+        :param job: the job's size, as used for predictions.
+        """
+        with suppress(CwError, PermissionError):  # the findings say why
+            self._way = way_into(self.tree, self.container)
+        facts, goes_on = preflight.gather(self.tree), self._limits.pause is not None
+        found = preflight.inspect(
+            self.tree, facts, self._criu, job, goes_on=goes_on, container=self.container
+        )
+        self._foreseen = {finding.code for finding in found}
+        with suppress(procfs.ProcessGoneError, OSError):  # the findings say why
+            self.large_file_bytes = self._files.foresee(facts, describe.root_facts(self.tree.root))
+        return found + self._files.preflight()
+
+    def claim(self) -> tuple[WorkFolder, Guard]:
+        """Keep other takes away from this tree. Call it before touching the tree."""
+        if self._work is None or self._guard is None:
+            self._work, self._guard = claim(self.tree, self._name, self._limits.give_up, self._guard_log)
+        return self._work, self._guard
+
+    def open(self) -> None:
+        """Start criu and hold it at pre-dump. Do the slow inspection while the job still runs."""
+        self._way = self._way or way_into(self.tree, self.container)
+        images.load_messages()
+        work, guard = self.claim()
+        self._space = procfs.namespace(self.tree.root.pid, "pid")
+        self._images.mkdir(mode=0o700)
+        for member in self.tree.living:
+            with suppress(procfs.ProcessGoneError):  # jobs have short-lived children
+                self._foresight[member.ns_pid] = vm_flags.foresee(member.pid)
+                self._processes.append(describe.process(member))
+        self._root_facts = describe.root_facts(self.tree.root)
+        self._tuning.look(self.tree)
+        repairs.prepare(self._images, self.tree.living)
+        self._files.prepare(
+            self._images, {p for seen in self._foresight.values() for p in seen.files_written}
+        )
+        self._watch = MemoryWatch(member.pid for member in self.tree.living)
+        room = 2 * len(self.tree.members) + _SPARE_ROOM
+        self._journal = Journal(work.path / "journal", room, hold=self._limits.hold, fault=self._fault)
+        flags = {pid: seen.flags for pid, seen in self._foresight.items()}
+        flags_fd = vm_flags.write_table(work.path / "vmflags", flags)
+        try:
+            self._session = DumpSession.start(
+                self.tree.root,
+                self._criu,
+                self._way,
+                self._images,
+                journal=self._journal.fd,
+                flags=flags_fd,
+                log_level=self._log_level,
+                started=guard.criu,
+            )
+            guard.speaks_by(*self._session.sockets)
+            self._session.wait_ready(self._limits.open)
+        finally:
+            os.close(flags_fd)
+        self.drain.begin(self.tree, guard.lock_table)
+
+    # -- the pause ----------------------------------------------------------------------
+
+    def stop(self) -> None:
+        """Stop every task. If the tree does not stop in time, resume it and retry."""
+        self.tree = stop_for_dump(self.tree, self.claim()[1], self._limits, self.times, alone=self._alone)
+        self._stopped = True
+
+    def skeleton(self) -> None:
+        """Let criu dump, then read the state that needs a stopped job. criu waits in post-dump."""
+        session = self._running_session
+        self._files.stopped()
+        orphans.write(self._images, self.tree)
+        session.freeze(self._left(self._limits.skeleton))
+        self.times.mark("frozen")
+        self._frozen()
+        session.dump(self._left(self._limits.skeleton))
+        self.times.mark("dumped")
+        self._threads = skeleton.stopped_threads(self._images, self.tree)
+        self.drain.check(self._images, self.tree.root.pid)
+        self._tuning.read_cpus(self.tree)
+        self._read_while_stopped()
+        self.times.mark("read")
+
+    def _frozen(self) -> None:
+        assert self._way is not None
+        self._way.confirm()
+
+    def _left(self, limit: timedelta) -> timedelta:
+        """What is left of the pause, at most `limit`."""
+        if self._limits.pause is None:
+            return limit
+        return min(limit, self.times.left_of(self._limits.pause))
+
+    @property
+    def _running_session(self) -> DumpSession:
+        assert self._session is not None, "open() comes first"
+        return self._session
+
+    def _read_while_stopped(self) -> None:
+        for member in self.tree.living:
+            foresight = self._foresight.get(member.ns_pid)
+            stopped_only = foresight.stopped_only if foresight else frozenset()
+            memory = TaskMemory(member, self._images, stopped_only)
+            memory.read_while_stopped()
+            self._memory[member.ns_pid] = memory
+        self.notes += repairs.while_stopped(self._images, self._root_dir, self.tree.living)
+        self._files.at_stop(self._images, lambda: self._left(timedelta.max))
+
+    def shadow(self) -> None:
+        """Answer post-dump: criu's exit hook makes the shadows, then criu is done. If a shadow can't be made,
+        the pages are copied while criu still holds the task."""
+        journal, session = self._journal, self._running_session
+        assert journal is not None and self._watch is not None
+        # If a clone does not fit, the kernel kills the job: there is no shadow yet to die first.
+        fits = self._watch.spare() >= headroom.clone_bytes(self.tree)
+        refuse = 0 if fits else errno.ENOMEM
+        journal.make_shadows_of([m.ns_pid for m in self.tree.living], self._threads, refuse=refuse)
+        session.make_shadows(lambda: self._left(self._limits.shadow), lambda: self._copy_held(journal))
+        self.times.mark("shadowed")
+        dirty = [f"pid {e.pid}: {e.reason}" for e in journal.entries() if e.state is State.DIRTY]
+        if dirty:
+            self._to_repair = True
+            raise ShadowMakerFailedError(evidence=dirty)
+
+    def _copy_held(self, journal: Journal) -> None:
+        """Copy the pages of every process that has no shadow, while criu holds it."""
+        failed = [entry for entry in journal.entries() if entry.state is State.FAILED]
+        headroom.refuse_copies(m.pid for m in self.tree.living if m.ns_pid in {e.pid for e in failed})
+        for entry in failed:
+            self._memory[entry.pid].copy_while_held()
+            self.without_shadow.append(f"pid {entry.pid}: {entry.reason}")
+
+    def page_streams(self) -> list[Stream]:
+        """In the pause: the streams of pages, which :meth:`streams` then leaves out. The shadows free what is
+        read."""
+        everybody = [member.pid for member in self.tree.living]
+        return self._keep().streams(self._memory, self._images, everybody, stopped=True)
+
+    def _keep(self) -> ShadowPages:
+        assert self._journal is not None and self._watch is not None
+        made = {e.pid: e.shadow for e in self._journal.entries() if e.state is State.SHADOWED}
+        self._pages = ShadowPages(self._space, made, self._limits.open, self._watch)
+        return self._pages
+
+    def held_bytes(self) -> int | None:
+        """After :meth:`page_streams`: as :meth:`ShadowPages.held_bytes`."""
+        return self._pages.held_bytes() if self._pages else None
+
+    @property
+    def plugin_stats(self) -> PluginStats:
+        """What the library inside criu did; valid until :meth:`end`."""
+        assert self._journal is not None
+        return self._journal.stats
+
+    def go(self) -> None:
+        """Resume the job, which ends the pause. Raises GuardActedError if the guard already did."""
+        guard, self._stopped = self._guard, False
+        assert guard is not None
+        guard.refuse_if_acted()
+        trees.go(self.tree.members, self.tree.stopped_before | self._go_on)
+        self.times.mark("went")
+        self.drain.end()
+        guard.went()
+        self._stood_still = timedelta(seconds=self.times.went)
+
+    # -- after the pause ----------------------------------------------------------------
+
+    def streams(self) -> list[Stream]:
+        """Everything the repository has to store. Sources of memory are valid until :meth:`end`."""
+        assert self._journal is not None and self._root_facts is not None
+        if (allowed := self._limits.pause) is not None and self._stood_still > allowed:
+            raise PauseExceededError(
+                seconds=self._stood_still.total_seconds(), allowed=allowed.total_seconds()
+            )
+        unread = None if self._pages else self._keep()
+        carried = self._files.carry(self._images, self._root_facts, self.tree)
+        libraries = self._files.copy_libraries(self._images, self.tree.living, self._library_bytes)
+        pages = unread.streams(self._memory, self._images, self._shrinking) if unread else []
+        skeleton.enter_anew(self._images, self._journal.entered_anew())
+        self.notes += repairs.at_leisure(self._images)
+        real_addresses.settle(self._images, self.tree.root.pid)
+        return pages + image_streams(self._images, {**carried, **libraries})
+
+    def lost_to(self, error: Exception) -> CwError | None:
+        """What destroyed a shadow, if that may explain an error after `go`; else None."""
+        return self._watch.cause(error) if self._watch else None
+
+    @property
+    def extra_memory_bytes(self) -> int:
+        """What the shadows cost when they were dropped."""
+        return self._pages.extra_memory_bytes if self._pages else 0
+
+    def metadata(self) -> dict[str, Any]:
+        """Build the manifest's metadata, including the digests that could wait until after the pause."""
+        assert self._root_facts is not None and self._pages is not None and self._way is not None
+        self.notes += self._files.complete(self._root_facts) + restorability.about_machine(self._criu)
+        self.notes += orphan_findings.after_dump(self.tree, self._images)
+        self.notes += image_findings.findings(self._images, self._foreseen)
+        described = describe.metadata(
+            self._images,
+            self.tree,
+            self._criu,
+            self._processes,
+            self._files.records,
+            self._files.places,
+            self._root_facts,
+            self._pages.families,
+        )
+        self.notes += kernel_file_findings.after_dump(described, self._root_dir, self.tree.root.pid)
+        described |= self._tuning.metadata(self._images)
+        if self.container:  # whether we run in one ourselves means nothing to this job
+            described["platform"].pop("container", None)
+        described[needs.KEY] = needs.imaged(self._images).to_json()
+        return described | self._files.metadata() | self._way.metadata(self._images)
+
+    def kill(self) -> None:
+        """Kill the stopped job, whose snapshot is durable."""
+        trees.kill(self.tree.members)
+
+    def end(self) -> None:
+        """Remove the shadows and the work files; the job is not touched."""
+        self._close()
+        if self._work is not None:
+            self._work.remove()
+            self._work = None
+        if self._guard is not None:
+            self._guard.close()
+            self._guard = None
+
+    def abort(self) -> None:
+        """Abort before or after `go`. The job keeps running, and nothing of the take remains.
+
+        :raises GuardActedError: the guard resumed the job while this command was stopped or hung.
+        """
+        with self._guard.undoing() if self._guard else nullcontext():
+            self._undo()
+
+    def _undo(self) -> None:
+        try:
+            if self._session is not None and self._guard is not None:
+                self._session.give_up(self._limits.give_up, self._guard.refuse_if_acted)
+        finally:
+            # A dead criu leaves sockets in repair mode, a table that drops packets, changed tasks.
+            self._to_repair |= self._session is not None and self._session.died
+            # Shadows without a keeper would be left behind.
+            if self._pages is None and self._journal is not None:
+                self._to_repair |= any(entry.shadow for entry in self._journal.entries())
+            try:
+                if self._stopped and self._pages is not None:
+                    self._pages.close()  # first: they may not fit beside a job that runs
+                if self._to_repair and self._work is not None:
+                    put_right(self._work.path)
+            finally:
+                try:
+                    if self._stopped:
+                        self.go()
+                finally:
+                    self.end()
+
+    def _close(self) -> None:
+        self._way = None
+        self._files.close()
+        for part in (self._session, self._pages, self._journal):
+            if part is not None:
+                part.close()
+        self.drain.end()

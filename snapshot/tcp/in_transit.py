@@ -1,0 +1,114 @@
+"""Connection ends that no descriptor holds, so that criu does not see them: those that wait for `accept`,
+and closed ones that have not delivered everything. A skeleton that has the other end is incomplete."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from ipaddress import ip_address
+from pathlib import Path
+from socket import IPPROTO_TCP
+from typing import Any, NamedTuple
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.kernel.net import tcp_diag
+from cw_snapshot.snapshot.kernel.net.tcp_diag import DELIVERING, Socket, State
+
+Ports = tuple[int, int]
+"""The local and the remote port of a connection. They identify it well enough, and unlike its addresses they
+are the same on both sides of our redirects."""
+
+
+class ConnectionInTransitError(CwError):
+    """A connection that is, or may be, between processes of the job holds data or a handshake that can't be
+    saved. The job keeps running.
+
+    Fix: the kernel gives no access to a connection before it is accepted or after it is closed. Choose a time
+    at which the job's server accepts, and its receiver reads; `ss -tn` shows these connections.
+    """
+
+    code = "connection-in-transit"
+    exit_code = ExitCode.ABORTED
+
+
+class Unheld(NamedTuple):
+    """Crosses the wire as a JSON list."""
+
+    local: str
+    local_port: int
+    remote: str
+    remote_port: int
+    queued: bool
+    """It waits to be accepted; otherwise it is closed."""
+    complete: bool
+    """It is queued with all that its client will send, which may be gone."""
+    empty: bool
+    """Nothing but a FIN is left to read or to deliver."""
+
+    @property
+    def other_end(self) -> Ports:
+        return self.remote_port, self.local_port
+
+    @property
+    def within_node(self) -> bool:
+        return self.local == self.remote or ip_address(self.remote).is_loopback
+
+    def __str__(self) -> str:
+        local, remote = f"{self.local}:{self.local_port}", f"{self.remote}:{self.remote_port}"
+        if self.queued:
+            return f"{remote} -> {local} waits to be accepted"
+        return f"{local} -> {remote} is closed, and its receiver has not read enough to take the rest"
+
+
+def find(listeners: Collection[int]) -> list[Unheld]:
+    """The queues of these listeners (inodes), and the closed sockets of our network namespace, whose former
+    owner the kernel does not tell."""
+    # In this order no connection slips through: it goes from SYN_RECV to the queue.
+    found = tcp_diag.sockets(State.SYN_RECV, *DELIVERING)
+    ours = [one for one in tcp_diag.sockets(State.LISTEN) if one.inode in listeners]
+    for port in {one.local_port for one in ours if one.unread}:
+        found += tcp_diag.sockets(State.ESTABLISHED, State.CLOSE_WAIT, port=port)
+    return [
+        _described(one)
+        for one in found
+        if not one.inode and (one.state in DELIVERING or any(_came_to(at, one) for at in ours))
+    ]
+
+
+def _came_to(listener: Socket, one: Socket) -> bool:
+    if listener.local.is_unspecified:
+        return listener.local_port == one.local_port and listener.local.version >= one.local.version
+    return listener[:2] == one[:2]
+
+
+def _described(one: Socket) -> Unheld:
+    queued, complete = one.state not in DELIVERING, one.state == State.CLOSE_WAIT
+    empty = complete and one.unread <= 1 if queued else one.unacknowledged <= 1
+    return Unheld(str(one.local), one.local_port, str(one.remote), one.remote_port, queued, complete, empty)
+
+
+def imaged(folder: Path) -> list[Any]:
+    """The TCP sockets of a skeleton (images/sk-inet.proto)."""
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    return [entry.isk for entry in entries if entry.isk.proto == IPPROTO_TCP]
+
+
+def receiving(sockets: Iterable[Any]) -> set[Ports]:
+    """Those of :func:`imaged` that expect more from their other end."""
+    return {(isk.src_port, isk.dst_port) for isk in sockets if isk.state in tcp_diag.RECEIVING}
+
+
+def awaited(unheld: Iterable[Unheld], receivers: Collection[Ports]) -> Iterator[Unheld]:
+    """Those whose other end is among the receivers."""
+    return (one for one in unheld if one.other_end in receivers)
+
+
+def refuse(unheld: Iterable[Unheld]) -> None:
+    """:raises ConnectionInTransitError: there is any."""
+    if lines := described(list(unheld)):
+        raise ConnectionInTransitError(evidence=lines)
+
+
+def described(unheld: Sequence[Unheld], most: int = 5) -> list[str]:
+    """Lines of evidence."""
+    return [*map(str, unheld[:most]), *([f"and {len(unheld) - most} more"] if unheld[most:] else [])]

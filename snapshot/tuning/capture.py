@@ -1,0 +1,181 @@
+"""Reading a tree's tuning: what is slow while it runs, and the CPUs of its threads in the pause."""
+
+from __future__ import annotations
+
+import ctypes
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.architecture import call_number
+from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.tuning import allocations, numa_policies, tcp_options
+from cw_snapshot.snapshot.tuning.records import MOST_CPUS, Policy, Process, Range, TcpOptions, Threads, Tuning
+
+_T = TypeVar("_T")
+_GONE = (procfs.ProcessGoneError, OSError)
+_SMALL = 64 << 20
+"""Bytes of a first mapping that we walk once for each thread."""
+_WALKERS = 8
+IOPRIO_OF_THREAD = 1
+"""IOPRIO_WHO_PROCESS."""
+_LIBC = ctypes.CDLL(None)
+
+
+@dataclass(slots=True)
+class _Seen:
+    """A process before the pause."""
+
+    threads: dict[int, Threads] = field(default_factory=dict)
+    """By our tid; each alone, and without its CPUs."""
+    ranges: list[Range] = field(default_factory=list)
+    coredump_filter: int | None = None
+    sockets: dict[TcpOptions, int] = field(default_factory=dict)
+
+
+def _number(tid: int, name: str, base: int) -> int | None:
+    with suppress(OSError, ValueError):  # timerslack_ns needs CAP_SYS_NICE
+        return int((procfs.PROC / str(tid) / name).read_text(), base)
+    return None
+
+
+def _thread(tid: int, policy: Policy | None) -> Threads:
+    priority = _LIBC.syscall(call_number("ioprio_get"), IOPRIO_OF_THREAD, tid)
+    slack = _number(tid, "timerslack_ns", 10) or None  # the kernel gives 0 to real-time threads
+    return Threads((procfs.ns_pid(tid),), None, policy, priority if priority >= 0 else None, slack)
+
+
+def _own(value: _T, inherited: _T) -> _T | None:
+    return None if value == inherited else value
+
+
+def _look(member: Member) -> _Seen:
+    seen = _Seen(coredump_filter=_number(member.pid, "coredump_filter", 16))
+    with suppress(*_GONE):
+        seen.sockets = tcp_options.read(member.pid)
+    main, each = None, False
+    ends: dict[int, int] = {}
+    with suppress(*_GONE):  # or the kernel has no NUMA
+        mappings = procfs.mappings(member.pid)
+        shown, ends = numa_policies.of_mappings(member.pid), {m.start: m.end for m in mappings}
+        # Nobody binds the kernel's own code, so its line has the thread's policy.
+        main = next((shown.get(m.start) for m in mappings if m.name == "[vdso]"), None)
+        if main is not None:
+            seen.ranges = _ranges(shown, ends, main)
+            each = mappings[0].size <= _SMALL and shown.get(mappings[0].start) == main
+    with suppress(*_GONE):
+        for tid in procfs.thread_ids(member.pid):
+            with suppress(*_GONE):
+                seen.threads[tid] = _thread(tid, numa_policies.of_first_mapping(tid) if each else main)
+        # A range with the main thread's policy shows only through a thread that has another.
+        other = next((tid for tid, one in seen.threads.items() if one.policy not in (None, main)), 0)
+        if other and main != Policy():
+            seen.ranges += (
+                r for r in _ranges(numa_policies.of_mappings(other), ends, None) if r.policy == main
+            )
+    return seen
+
+
+def _ranges(shown: dict[int, Policy], ends: dict[int, int], but: Policy | None) -> list[Range]:
+    return [Range(at, ends[at], policy) for at, policy in shown.items() if policy != but and at in ends]
+
+
+class Survey:
+    """One tree. Call the methods in the order they are defined."""
+
+    def __init__(self) -> None:
+        self._origin: allocations.Origin | None = None
+        self._inherited = Threads(policy=Policy())
+        self._filter: int | None = None
+        self._seen: dict[Member, _Seen] = {}
+        self._given: set[int] = set()
+        self._masks: dict[Member, dict[int, bytes]] = {}
+
+    def look(self, tree: Tree) -> None:
+        """While the job runs, for it walks all page tables. Only the first call counts."""
+        if self._origin is not None:
+            return
+        self._origin = origin = allocations.Origin(tree.root.pid)
+        self._filter = _number(origin.pid, "coredump_filter", 16)
+        with suppress(*_GONE):
+            self._inherited = _thread(origin.pid, Policy())  # stays if the kernel has no NUMA
+            self._inherited = _thread(origin.pid, numa_policies.of_first_mapping(origin.pid))
+        with ThreadPoolExecutor(_WALKERS) as pool:
+            self._seen = dict(zip(tree.living, pool.map(_look, tree.living), strict=True))
+
+    def read_cpus(self, tree: Tree) -> None:
+        """In the pause, because libraries pin a thread for a moment."""
+        assert self._origin is not None
+        self._given, mask = self._origin.cpus(), ctypes.create_string_buffer(MOST_CPUS // 8)
+        for member in tree.living:
+            seen, masks = self._seen.setdefault(member, _Seen()), self._masks.setdefault(member, {})
+            with suppress(*_GONE):
+                for tid in procfs.thread_ids(member.pid):
+                    if not _LIBC.sched_getaffinity(tid, len(mask), mask):
+                        if tid not in seen.threads:
+                            seen.threads[tid] = self._new_thread(member, tid)
+                        masks[tid] = mask.raw
+
+    def _new_thread(self, member: Member, tid: int) -> Threads:
+        """Most likely it has inherited from the main thread of its process, or of the parent."""
+        like = self._seen[member].threads.get(member.pid)
+        if like is None:
+            parent = procfs.read_stat(member.pid).ppid
+            like = next(
+                (seen.threads[parent] for seen in self._seen.values() if parent in seen.threads), None
+            )
+        return replace(like or Threads(), tids=(procfs.ns_pid(tid),))
+
+    def metadata(self, folder: Path | None = None) -> dict[str, Any]:
+        """Empty if the job has tuned nothing.
+
+        :param folder: criu's images. Ranges and sockets that are not in them any more are left out.
+        """
+        cpus = {mask: _cpus(mask) for mask in {m for masks in self._masks.values() for m in masks.values()}}
+        given = self._given.union(*cpus.values())
+        pinned = {mask: some for mask, some in cpus.items() if set(some) not in (given, self._given)}
+        processes = [self._process(member, pinned, folder) for member in self._masks]
+        if not (tuned := tuple(p for p in processes if p != Process(p.pid))):
+            return {}
+        assert self._origin is not None
+        return {"tuning": Tuning(allocations.describe(given, self._origin.nodes), tuned).to_json()}
+
+    def _process(self, member: Member, pinned: dict[bytes, tuple[int, ...]], folder: Path | None) -> Process:
+        seen, usual = self._seen[member], self._inherited
+        alike = defaultdict[Threads, list[int]](list)
+        for tid, mask in self._masks[member].items():
+            one = seen.threads[tid]
+            own = Threads(
+                cpus=pinned.get(mask),
+                policy=_own(one.policy, usual.policy),
+                io_priority=_own(one.io_priority, usual.io_priority),
+                timer_slack=_own(one.timer_slack, usual.timer_slack),
+            )
+            alike[own] += one.tids
+        ranges = sorted(seen.ranges, key=lambda r: r.start)
+        if ranges and folder is not None:
+            vmas = images.vmas(folder, member.ns_pid)
+            starts, ends = {v.start for v in vmas}, {v.end for v in vmas}
+            ranges = [r for r in ranges if r.start in starts and r.end in ends]
+        threads = tuple(replace(own, tids=tuple(tids)) for own, tids in alike.items() if own != Threads())
+        sockets = tcp_options.dumped(folder, member.ns_pid, seen.sockets) if folder else ()
+        dumps = _own(seen.coredump_filter, self._filter)
+        return Process(member.ns_pid, threads, tuple(ranges), dumps, sockets)
+
+
+def tuning_of(tree: Tree) -> dict[str, Any]:
+    """:meth:`Survey.metadata` of a tree that keeps running."""
+    survey = Survey()
+    survey.look(tree)
+    survey.read_cpus(tree)
+    return survey.metadata()
+
+
+def _cpus(mask: bytes) -> tuple[int, ...]:
+    bits = int.from_bytes(mask, "little")
+    return tuple(cpu for cpu in range(bits.bit_length()) if bits >> cpu & 1)

@@ -1,0 +1,112 @@
+"""Reconnecting a restored job's datagram sockets to collectors outside it, such as syslog or a statsd agent.
+
+criu would connect them as root, and fail where nothing listens. We let it restore them unconnected, and then
+connect each with the rights of the process that holds it. Otherwise its sends fail, as they do when the
+collector stops.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import socket
+import struct
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.kernel.access import roots
+from cw_snapshot.snapshot.kernel.access.credentials import Credentials
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import hold, resolve
+from cw_snapshot.snapshot.unix import diag
+from cw_snapshot.snapshot.unix.borrowed import borrow
+from cw_snapshot.snapshot.unix.peer_images import EXTERNAL
+
+_CAPABILITY_VERSION_3 = 0x20080522
+_CAPABILITIES = struct.Struct("=6I")
+"""Effective, permitted and inheritable: their low words, then their high ones (capset(2))."""
+
+
+def paths(folder: Path) -> list[str]:
+    """The absolute paths among the names of the collectors in criu's images."""
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    return [diag.path_of(e.usk.name) for e in entries if e.usk.uflags & EXTERNAL and e.usk.name[:1] == b"/"]
+
+
+def disconnect(folder: Path) -> dict[int, bytes]:
+    """Take the collectors out of criu's images. Returns their names, by the file ids of the job's sockets."""
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    outside = {e.usk.ino: bytes(e.usk.name) for e in entries if e.usk.uflags & EXTERNAL}
+    names = {}
+    for entry in entries:
+        if entry.HasField("usk") and entry.usk.peer in outside:
+            names[entry.id], entry.usk.peer = outside[entry.usk.peer], 0
+    if outside:
+        images.store(folder / "files.img", [e for e in entries if not e.usk.uflags & EXTERNAL])
+    return names
+
+
+def reconnect(
+    folder: Path, names: Mapping[int, bytes], pids: Mapping[int, int], root: Root, owner: Credentials | None
+) -> list[str]:
+    """While criu holds the restored tasks. Returns a note for each collector that can't be reached.
+
+    :param names: what :func:`disconnect` returned.
+    :param pids: in our pid namespace, by the pids in the images.
+    :param owner: the job's; its processes don't connect through groups that it has left.
+    """
+    left, notes = dict(names), []
+    for ns_pid, fd, file_id in _descriptors(folder, pids) if left else ():
+        if (name := left.pop(file_id, None)) is not None:
+            # The tasks are still root's: criu gives them their credentials last (criu/cr-restore.c).
+            (core,) = images.load(folder / f"core-{ns_pid}.img", "core", "core_entry")
+            creds = core.thread_core.creds
+            if owner and creds.fsuid == owner.uid and owner.uid:
+                now = {owner.gid, *owner.groups}
+                creds.groups[:] = now.intersection(creds.groups)
+                creds.fsgid = creds.fsgid if creds.fsgid in now else owner.gid
+            try:
+                with borrow(pids[ns_pid], fd) as end, ThreadPoolExecutor(1) as thread:
+                    thread.submit(_connect, end, name, creds, root).result()
+            except OSError as error:
+                notes.append(
+                    f"{diag.name_text(name)} can't be reached ({error.strerror}): what the job sends there "
+                    "fails until it connects again"
+                )
+    return sorted(set(notes))
+
+
+def _descriptors(folder: Path, pids: Iterable[int]) -> Iterator[tuple[int, int, int]]:
+    for ns_pid in pids:
+        if images.has_memory(folder, ns_pid):
+            yield from ((ns_pid, one.fd, one.id) for one in images.descriptors(folder, ns_pid))
+
+
+def _connect(end: socket.socket, name: bytes, creds: Any, root: Root) -> None:
+    """In a thread of its own, which gives up our rights."""
+    if name[:1] == b"\0":
+        end.connect(name)  # in the socket's own network namespace; it has no permissions (unix(7))
+        return
+    if not (path := diag.path_of(name)).startswith("/"):
+        raise OSError(0, "its name is relative to a folder that we don't know")
+    roots.act_as(creds.fsuid, creds.fsgid, creds.groups)
+    _limit_capabilities(creds.cap_eff)
+    with hold(resolve(path, root), root) as collector:
+        end.connect(str(collector.path))
+
+
+def _limit_capabilities(allowed: Sequence[int]) -> None:
+    """For this thread. A container's root has our uid, but not our capabilities."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    header = ctypes.create_string_buffer(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0))
+    sets = ctypes.create_string_buffer(_CAPABILITIES.size)
+    failed = libc.capget(header, sets)
+    words = list(_CAPABILITIES.unpack(sets.raw))
+    low, high, *_ = (*allowed, 0, 0)
+    words[0] &= low
+    words[3] &= high
+    if failed or libc.capset(header, _CAPABILITIES.pack(*words)):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -1,0 +1,320 @@
+"""A repository in a directory, on a local or a shared file system.
+
+Objects are files at their names below the root, mode 0600 in directories of mode 0700. A file
+is written under a temporary name, fsynced, and renamed (or linked, for put_if_absent) into
+place; then the directory is fsynced. Temporary files live in `.tmp`, which no object name can
+reach; those a crash left behind are swept when they are old.
+
+Without hard links (BeeGFS before 7.4, many FUSE file systems), put_if_absent renames under a lock.
+Directories below the root are held by descriptor while they are used (see :mod:`beneath`).
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import secrets
+import stat
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+
+from cw_snapshot.storage.backends.backend import Backend, StoredObject, check_name, check_prefix
+from cw_snapshot.storage.backends.safe_open import held, open_in
+from cw_snapshot.storage.errors import (
+    ObjectMissingError,
+    ObjectTooShortError,
+    ObjectUnreadableError,
+    StoreError,
+    StoreFullError,
+    StoreNotPermittedError,
+    StoreReadOnlyError,
+    StoreUnreachableError,
+)
+from cw_snapshot.storage.pages import Bytes, page_buffer
+
+_TEMPORARY = ".tmp"
+_FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+_REFUSED = {errno.EACCES, errno.EPERM}
+_ABSENT = {errno.ENOENT, errno.ENOTDIR}
+_FOLDER = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+_LOCK = ".lock"
+_UNSUPPORTED = {errno.ENOSYS, errno.EOPNOTSUPP}
+_NO_LINKS = _UNSUPPORTED | {errno.EPERM, errno.EACCES, errno.EXDEV, errno.EMLINK, errno.EINVAL, errno.EIO}
+"""link(2) documents EPERM; FUSE servers may return anything. Real trouble fails the rename as well."""
+
+
+class StoreUnsuitableError(StoreError):
+    """The file system of {store} can't hold a repository: {what}.
+
+    Fix: use one that can rename files. If this is a mounted bucket, address it as `s3://BUCKET/PREFIX`.
+    """
+
+    code = "store-unsuitable"
+
+
+class DirectoryBackend(Backend):
+    """See the module, and :class:`Backend` for the contract."""
+
+    def __init__(
+        self, root: Path, *, create: bool = False, stale_after: timedelta = timedelta(days=1)
+    ) -> None:
+        """A store at `root`; with `create` the directory is made if it is missing.
+
+        Without `create` nothing ever makes the root: if its file system is not mounted, writing
+        fails instead of filling the mount point. Temporary files older than `stale_after` are
+        removed before the first write; it must exceed the time one object takes to write.
+        """
+        self._root = root
+        self._stale_after = stale_after
+        self._sweep_once = threading.Lock()
+        if create:
+            with self._reported(""):
+                root.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    @property
+    def location(self) -> str:
+        return str(self._root)
+
+    def put(self, name: str, data: Bytes) -> None:
+        with self._reported(name), self._written(name, data) as (temporary, target):
+            temporary.replace(target)
+
+    def put_if_absent(self, name: str, data: Bytes) -> bool:
+        with self._reported(name), self._written(name, data) as (temporary, target):
+            try:
+                os.link(temporary, target)
+            except FileExistsError:
+                # A network file system may repeat a call that had succeeded: then the link is ours.
+                return temporary.stat().st_nlink == 2
+            except OSError as error:
+                if error.errno not in _NO_LINKS:
+                    raise
+                with self._locked():
+                    if target.exists():
+                        return target.samefile(temporary)
+                    temporary.replace(target)
+        return True
+
+    def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
+        with self._reported(name), self._opened(name) as descriptor:
+            size = os.fstat(descriptor).st_size
+            end = size if length is None else offset + length
+            if not 0 <= offset <= end <= size:
+                raise ObjectTooShortError(name=name, store=self.location, end=max(offset, end))
+            try:
+                return _read(descriptor, offset, end - offset)
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+                # A bad sector, most likely: the rest of the store is fine.
+                raise ObjectUnreadableError(name=name, store=self.location, what=error.strerror) from error
+
+    def list(self, prefix: str) -> Iterator[StoredObject]:
+        check_prefix(prefix)
+        with self._reported(prefix):
+            self._check_root()
+            yield from self._walk(prefix)
+
+    def head(self, name: str) -> int | None:
+        check_name(name)
+        with self._reported(name):
+            try:
+                with self._place(name) as path:
+                    status = path.stat()
+            except OSError as error:
+                if error.errno in _ABSENT:
+                    return None
+                raise
+            return status.st_size if stat.S_ISREG(status.st_mode) else None
+
+    def delete(self, name: str) -> None:
+        check_name(name)
+        with self._reported(name):
+            try:
+                with self._place(name) as path:
+                    path.unlink()
+                    _fsync_directory(path.parent)
+            except OSError as error:
+                if error.errno not in _ABSENT:
+                    raise
+
+    def clock(self) -> float | None:
+        """Have the file system record the current time. A file server uses its own clock."""
+        with self._reported(""):
+            os.utime(self._root)
+            return self._root.stat().st_mtime
+
+    def check_writable(self) -> None:
+        with self._reported(""), self._temporary() as (temporary, descriptor):
+            try:
+                _write(descriptor, bytes(4096))
+            finally:
+                os.close(descriptor)
+            renamed = temporary.replace(temporary.with_suffix(".renamed"))
+            with suppress(OSError):
+                renamed.unlink()
+
+    @contextmanager
+    def _temporary(self) -> Iterator[tuple[Path, int]]:
+        """A new file and its descriptor, which the caller closes; its name is removed in the end."""
+        self._check_root()
+        with self._place(f"{_TEMPORARY}/{os.getpid()}-{secrets.token_hex(8)}", make=True) as path:
+            try:
+                yield path, os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            finally:
+                with suppress(OSError):
+                    path.unlink()
+
+    @contextmanager
+    def _written(self, name: str, data: Bytes) -> Iterator[tuple[Path, Path]]:
+        """A durable temporary file with `data`, and the path it is for; then clean and make durable."""
+        check_name(name)
+        self._check_root()
+        with self._place(name, make=True) as target:
+            with self._temporary() as (temporary, descriptor):
+                try:
+                    if self._sweep_once.acquire(blocking=False):  # never released: once is enough
+                        self._sweep(temporary.parent, os.fstat(descriptor).st_mtime)
+                    _write(descriptor, data)
+                    os.fsync(descriptor)
+                finally:
+                    os.close(descriptor)
+                yield temporary, target
+            _fsync_directory(target.parent)
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        """Exclude other writers, as far as the file system's locks reach. A lock ends with its process."""
+        flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+        descriptor = os.open(self._root / _LOCK, flags, 0o600)
+        try:
+            with suppress(OSError):  # no locks either: only two `repo init` at once can collide
+                fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(descriptor)
+
+    @contextmanager
+    def _opened(self, name: str) -> Iterator[int]:
+        check_name(name)
+        try:
+            with self._place(name) as path:
+                descriptor = open_in(path.parent, path.name, os.O_RDONLY | os.O_NONBLOCK)
+        except OSError as error:
+            if error.errno in _ABSENT:
+                raise ObjectMissingError(name=name, store=self.location) from error
+            raise
+        try:
+            if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+                raise ObjectUnreadableError(name=name, store=self.location, what="it is a FIFO")
+            yield descriptor
+        finally:
+            os.close(descriptor)
+
+    def _walk(self, prefix: str) -> Iterator[StoredObject]:
+        try:
+            with self._place(prefix):  # refuses links; what acts on an entry checks again
+                entries = list(os.scandir(self._root / prefix))
+        except OSError as error:
+            if error.errno in _ABSENT:
+                return
+            raise
+        for entry in entries:
+            if entry.name.startswith("."):
+                continue
+            if entry.is_dir(follow_symlinks=False):
+                yield from self._walk(f"{prefix}{entry.name}/")
+                continue
+            try:
+                status = entry.stat(follow_symlinks=False)
+            except FileNotFoundError:  # deleted since
+                continue
+            if stat.S_ISREG(status.st_mode):
+                yield StoredObject(prefix + entry.name, status.st_size, status.st_mtime)
+
+    def _check_root(self) -> None:
+        if not self._root.is_dir():
+            raise StoreUnreachableError(store=self.location, what="the directory is not there")
+
+    @contextmanager
+    def _place(self, name: str, *, make: bool = False) -> Iterator[Path]:
+        """A path for `name` whose directories can't be swapped.
+
+        :param make: durably create missing directories below the root.
+        """
+        *folders, last = name.split("/")
+        with ExitStack() as opened:
+            descriptor = os.open(self._root, _FOLDER)
+            opened.callback(os.close, descriptor)
+            for folder in folders:
+                parent = held(descriptor)
+                if make and not os.path.lexists(parent / folder):
+                    with suppress(FileExistsError):  # another thread or process was faster
+                        (parent / folder).mkdir(mode=0o700)
+                    _fsync_directory(parent)
+                descriptor = open_in(parent, folder, _FOLDER)
+                opened.callback(os.close, descriptor)
+            yield held(descriptor) / last
+
+    def _sweep(self, folder: Path, now: float) -> None:
+        """Remove stale temporary files. `now` is the store's own clock, not this machine's."""
+        limit = now - self._stale_after.total_seconds()
+        with suppress(OSError):  # cleanup must not fail a write
+            for entry in os.scandir(folder):
+                if entry.stat(follow_symlinks=False).st_mtime < limit:
+                    Path(entry.path).unlink(missing_ok=True)
+
+    @contextmanager
+    def _reported(self, name: str) -> Iterator[None]:
+        """Turn an OSError into the error the user reads."""
+        try:
+            yield
+        except OSError as error:
+            kind: type[StoreError] = StoreUnreachableError
+            if error.errno in _FULL:
+                kind = StoreFullError
+            elif error.errno == errno.EROFS:
+                kind = StoreReadOnlyError
+            elif error.errno in _REFUSED:
+                kind = StoreNotPermittedError
+            elif error.errno in _UNSUPPORTED:
+                kind = StoreUnsuitableError
+            path = self._root / name
+            raise kind(
+                store=self.location,
+                what=error.strerror or type(error).__name__,
+                evidence=[f"{path}: errno {error.errno} ({errno.errorcode.get(error.errno or 0, '?')})"],
+            ) from error
+
+
+def _read(descriptor: int, offset: int, length: int) -> Bytes:
+    """Exactly `length` bytes; one system call if the kernel gives them in one."""
+    data = page_buffer(length).data
+    done = 0
+    while done < length:
+        count = os.preadv(descriptor, [data[done:]], offset + done)
+        if not count:
+            raise OSError(errno.EIO, "the file shrank while it was read")
+        done += count
+    return data
+
+
+def _write(descriptor: int, data: Bytes) -> None:
+    rest = memoryview(data).cast("B")
+    while rest:
+        rest = rest[os.write(descriptor, rest) :]
+
+
+def _fsync_directory(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED | {errno.EINVAL}:  # fsync(2): it can't sync directories
+            raise
+    finally:
+        os.close(descriptor)

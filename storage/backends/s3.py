@@ -1,0 +1,332 @@
+"""A repository in a bucket of an S3 server, by boto3.
+
+Objects are whole: one request stores one, so nothing half-written can ever be seen, and no parts of uploads
+are left behind. `put_if_absent` is a PUT with `If-None-Match: *`; the repository detects servers that ignore
+the header (`capabilities.conditional_writes`).
+
+Every verb retries with randomized backoff while the store is unreachable or overloaded, for up to the
+address's `patience`. A store that has never answered gets only a short time: a wrong address is then more
+likely than an outage.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from copy import copy
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import tenacity
+
+from cw_snapshot.storage.backends.backend import Backend, StoredObject, check_name, check_prefix, is_name
+from cw_snapshot.storage.backends.layout import PROBES
+from cw_snapshot.storage.backends.s3_address import S3Address
+from cw_snapshot.storage.backends.s3_clients import Clients
+from cw_snapshot.storage.backends.s3_errors import (
+    ABSENT,
+    BEYOND_END,
+    CLIENT_ERRORS,
+    EXISTS,
+    NO_CHECKSUMS,
+    UNSUPPORTED,
+    code_of,
+    explain,
+)
+from cw_snapshot.storage.backends.s3_upload import Body, checksum_arguments
+from cw_snapshot.storage.errors import (
+    ObjectMissingError,
+    ObjectTooShortError,
+    StoreError,
+    StoreKeysError,
+    StoreNotPermittedError,
+    StoreUnreachableError,
+)
+from cw_snapshot.storage.pages import Bytes
+
+if TYPE_CHECKING:
+    from types_boto3_s3 import S3Client
+
+_FIRST = timedelta(seconds=10)
+"""How long a store that never answered is tried."""
+_SHORTEST_WAIT, _LONGEST_WAIT = 0.2, 5.0
+"""Seconds between two tries: a store that comes back is noticed after the longest one."""
+_SLICE = timedelta(seconds=0.1)
+"""How often a wait checks whether the operation has ended."""
+_AUTO_CHECKSUMS = ("crc32", "off", "md5")
+"""What `checksum=auto` tries. Older servers know only MD5, which is slow, and demand it with object lock."""
+
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class _Found:
+    """What we have learned about the store, shared by all its views."""
+
+    uploader: S3Client
+    checksum: str
+    """The checksum that uploads carry."""
+    answers: bool = False
+    """It has responded at least once."""
+    writable: bool = False
+    """A write has succeeded."""
+    versioned: bool | None = None
+    """Whether a delete has left a delete marker; None before the first delete."""
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+
+class S3Backend(Backend):
+    """See the module, and :class:`Backend` for the contract."""
+
+    def __init__(self, address: S3Address) -> None:
+        """Create a client without sending a request.
+
+        :raises StoreKeysError: the profile that the environment names does not exist.
+        """
+        self.address = address
+        self._stopped: Callable[[], bool] = lambda: False
+        with self._explained("connect"):
+            self._clients = Clients(address)
+        self._found = _Found(self._clients.general, "off")  # until the first write has probed the store
+
+    @property
+    def location(self) -> str:
+        return self.address.location
+
+    @property
+    def client(self) -> S3Client:
+        """The boto3 client, for anything the verbs don't offer."""
+        return self._clients.general
+
+    def abandoned_when(self, stopped: Callable[[], bool]) -> S3Backend:
+        view = copy(self)
+        view._stopped = stopped
+        return view
+
+    # --- the verbs --------------------------------------------------------------------------
+
+    def put(self, name: str, data: Bytes) -> None:
+        self._key(name)
+        self._prove()
+        self._persist(lambda: self._put(name, data))
+
+    def put_if_absent(self, name: str, data: Bytes) -> bool:
+        self._key(name)
+        self._prove()
+        tries = 0
+
+        def create() -> bool:
+            nonlocal tries
+            tries += 1
+            try:
+                self._put(name, data, IfNoneMatch="*")
+            except StoreError as error:
+                code = code_of(error.__cause__)
+                if code in UNSUPPORTED:  # unsupported header: the repository detects that
+                    self._put(name, data)
+                elif code in EXISTS:  # an earlier try may have succeeded unnoticed
+                    return tries > 1 and self._get(name, 0, None) == data
+                else:
+                    raise
+            return True
+
+        return self._persist(create)
+
+    def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
+        self._key(name)
+        found: Bytes | None = None
+        if length != 0:
+            found = self._persist(lambda: self._get(name, offset, length))
+        if found is None:  # there is nothing at `offset`, or nothing was asked for
+            size = self.head(name)
+            if size is None:
+                raise ObjectMissingError(name=name, store=self.location)
+            found = b"" if offset <= size else None
+        if found is None or (length is not None and len(found) != length):
+            raise ObjectTooShortError(name=name, store=self.location, end=offset + (length or 0))
+        return found
+
+    def list(self, prefix: str) -> Iterator[StoredObject]:
+        check_prefix(prefix)
+        begin = self.address.prefix + prefix
+        more: dict[str, str] = {}
+        while True:
+            page = self._persist(lambda: self._page(begin, more))  # noqa: B023  # called at once
+            for found in page.get("Contents", ()):
+                name = found["Key"].removeprefix(self.address.prefix)
+                if is_name(name):  # some servers list folders, as names that end with /
+                    yield StoredObject(name, found["Size"], found["LastModified"].timestamp())
+            if not page["IsTruncated"]:
+                return
+            more = {"ContinuationToken": page["NextContinuationToken"]}
+
+    def head(self, name: str) -> int | None:
+        key = self._key(name)
+        try:
+            return self._persist(
+                lambda: self._size(self._ask("head", name, self.client.head_object, Key=key), name)
+            )
+        except StoreError as error:
+            if code_of(error.__cause__) in ABSENT:
+                return None
+            if not isinstance(error, StoreUnreachableError):  # only a GET returns the reason
+                self._persist(lambda: self._get(name, 0, 1))
+            raise
+
+    def delete(self, name: str) -> None:
+        key = self._key(name)
+        answer = self._persist(lambda: self._ask("delete", name, self.client.delete_object, Key=key))
+        self._found.versioned = self._found.versioned or bool(answer.get("DeleteMarker"))
+
+    def keeps_deleted(self) -> bool:
+        """Delete responses show this. Until the first one, query the bucket, which not all keys may do."""
+        if self._found.versioned is not None:
+            return self._found.versioned
+        try:
+            return "Status" in self._ask("get", "versioning", self.client.get_bucket_versioning)
+        except StoreError:
+            return False
+
+    def check_writable(self) -> None:
+        """Store a small object, read it and delete it."""
+        if not self._prove():
+            self._probe()
+
+    # --- what they have in common -----------------------------------------------------------
+
+    def _prove(self) -> bool:
+        """Before the first object is stored, find a checksum that the store accepts. Returns whether this
+        call did.
+
+        Some servers refuse the newer ones (https://github.com/boto/boto3/issues/4409), and buckets with a
+        default retention refuse uploads without any.
+        """
+        with self._found.lock:
+            if self._found.writable:
+                return False
+            wanted = self.address.checksum
+            refusals: list[StoreError] = []
+            for checksum in _AUTO_CHECKSUMS if wanted == "auto" else (wanted,):
+                with self._explained("connect"):
+                    self._found.uploader, self._found.checksum = self._clients.uploader(checksum), checksum
+                try:
+                    self._probe()
+                except StoreError as error:
+                    if code_of(error.__cause__) not in NO_CHECKSUMS:
+                        raise
+                    refusals.append(error)
+                else:
+                    self._found.writable = True
+                    return True
+            if wanted != "auto" and type(refusals[0]) is StoreError:
+                refusals[0].fix = f"remove `checksum={wanted}` from the address: the store may need another."
+            raise refusals[0]
+
+    def _probe(self) -> None:
+        name, data = f"{PROBES}{secrets.token_hex(8)}", secrets.token_bytes(4096)
+        self._persist(lambda: self._put(name, data))
+        kept = self._persist(lambda: self._get(name, 0, None))
+        with suppress(StoreNotPermittedError):  # append-only keys
+            self.delete(name)
+        if kept != data:
+            what = "it does not give back the bytes that were stored"
+            raise StoreError(store=self.location, what=what, evidence=[name])
+
+    def _put(self, name: str, data: Bytes, **conditions: str) -> None:
+        more = checksum_arguments(self._found.checksum, data) | conditions
+        self._ask("put", name, self._found.uploader.put_object, Key=self._key(name), Body=Body(data), **more)
+
+    def _get(self, name: str, offset: int, length: int | None) -> bytes | None:
+        """None when there is nothing at `offset`, or no object."""
+        part = {}
+        if offset or length is not None:
+            part["Range"] = f"bytes={offset}-{'' if length is None else offset + length - 1}"
+        try:
+            answer = self._ask("get", name, self.client.get_object, Key=self._key(name), **part)
+        except StoreError as error:
+            if code_of(error.__cause__) in ABSENT | BEYOND_END:
+                return None
+            raise
+        with self._explained(f"get {name}"):
+            found = bytes(answer["Body"].read())
+        if len(found) != self._size(answer, name):
+            raise self._broke_off(name)
+        if "ContentRange" not in answer:  # some servers don't know ranges
+            found = found[offset:][:length]
+        return found
+
+    def _page(self, begin: str, more: dict[str, str]) -> Any:
+        """One page of a listing. A truncated page must not pass as empty: unlisted data may get deleted."""
+        page = self._ask("list", begin, self.client.list_objects_v2, Prefix=begin, **more)
+        if "IsTruncated" not in page:
+            raise self._broke_off(begin)
+        return page
+
+    def _size(self, answer: Any, name: str) -> int:
+        """The size in a response. A response without one was truncated, unnoticed by the client."""
+        if "ContentLength" not in answer:
+            raise self._broke_off(name)
+        return int(answer["ContentLength"])
+
+    def _broke_off(self, name: str) -> StoreUnreachableError:
+        return StoreUnreachableError(store=self.location, what="the answer broke off", evidence=[name])
+
+    def _ask(self, verb: str, name: str, call: Callable[..., Any], **what: Any) -> Any:
+        """One request."""
+        with self._explained(f"{verb} {name}"):
+            answer = call(Bucket=self.address.bucket, **what)
+        self._found.answers = True
+        return answer
+
+    @contextmanager
+    def _explained(self, asked: str) -> Iterator[None]:
+        """Translate the client's errors into ours, keeping the original as the cause."""
+        try:
+            yield
+        except CLIENT_ERRORS as error:
+            raise explain(error, store=self.location, bucket=self.address.bucket, asked=asked) from error
+        except RuntimeError as error:
+            if "still expired" not in str(error):  # botocore has no class for keys that it can't renew
+                raise
+            raise StoreKeysError(
+                store=self.location, what="they have expired", evidence=[str(error)]
+            ) from error
+
+    def _persist(self, once: Callable[[], T]) -> T:
+        """Retry until the store answers or `patience` runs out."""
+        begun, tries = time.monotonic(), 0
+
+        def tried() -> T:
+            nonlocal tries
+            tries += 1
+            return once()
+
+        def enough(_: object) -> bool:
+            limit = self.address.patience if self._found.answers else min(_FIRST, self.address.patience)
+            return self._stopped() or time.monotonic() - begun >= limit.total_seconds()
+
+        again = tenacity.Retrying(
+            retry=tenacity.retry_if_exception_type(StoreUnreachableError),
+            wait=tenacity.wait_random_exponential(_SHORTEST_WAIT, _LONGEST_WAIT),
+            stop=enough,
+            sleep=self._sleep,
+            reraise=True,
+        )
+        try:
+            return again(tried)
+        except StoreUnreachableError as error:
+            error.evidence.append(f"tried {tries} times in {time.monotonic() - begun:.0f} s")
+            raise
+
+    def _sleep(self, seconds: float) -> None:
+        end = time.monotonic() + seconds
+        while not self._stopped() and (left := end - time.monotonic()) > 0:
+            time.sleep(min(left, _SLICE.total_seconds()))
+
+    def _key(self, name: str) -> str:
+        check_name(name)
+        return self.address.prefix + name

@@ -1,0 +1,129 @@
+"""Addresses of repositories in S3: `s3://bucket/prefix?endpoint=…`. Pure.
+
+Query options, each allowed once:
+
+`endpoint`      URL of the server; without it that of `AWS_ENDPOINT_URL_S3`, `AWS_ENDPOINT_URL` or the profile
+`region`        without it that of the usual chain, or `us-east-1`
+`path_style`    `true`: the bucket in the path, `false`: in the host name; without it `false` for AWS alone
+`ca`            file with the certificate authorities to trust; without it `AWS_CA_BUNDLE`, then the system's
+`checksum`      `auto` (what the server takes), `crc64nvme`, `crc32`, `off`
+`client`        `auto`, `boto3` or `obstore`: accepted, and has no effect
+`patience`      seconds that one verb is tried again while the store does not answer; 300 without it
+
+Keys are never in an address: it is printed, and shown by `ps`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from urllib.parse import parse_qsl, urlsplit
+
+from cw_snapshot.storage.backends.backend import is_name
+from cw_snapshot.storage.errors import UnsupportedUrlError
+from cw_snapshot.storage.given_path import given_path
+
+CHECKSUMS = ("auto", "crc64nvme", "crc32", "off")
+CLIENTS = ("auto", "boto3", "obstore")
+PATIENCE = timedelta(minutes=5)
+_OPTIONS = ("endpoint", "region", "path_style", "ca", "checksum", "client", "patience")
+_BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{2,62}", re.ASCII)
+"""What AWS allows, and what it allowed before 2018.
+https://docs.aws.amazon.com/AmazonS3/latest/userguide/bucketnamingrules.html"""
+
+
+@dataclass(frozen=True, slots=True)
+class S3Address:
+    """See the module."""
+
+    bucket: str
+    prefix: str = ""
+    """Empty, or parts that each end with `/`."""
+    endpoint: str | None = None
+    region: str | None = None
+    path_style: bool | None = None
+    ca: Path | None = None
+    checksum: str = "auto"
+    patience: timedelta = PATIENCE
+
+    @property
+    def location(self) -> str:
+        """For messages."""
+        where = f"s3://{self.bucket}/{self.prefix}".rstrip("/")
+        return f"{where} at {self.endpoint}" if self.endpoint else where
+
+
+def parse_s3(url: str) -> S3Address:
+    """Parse an address.
+
+    :raises UnsupportedUrlError: it is invalid. The message omits possible secrets.
+    """
+    try:
+        return _parse(url)
+    except ValueError as error:
+        shown = url.partition("?")[0].partition("#")[0]
+        if "@" in shown:
+            shown = f"s3://...@{shown.rpartition('@')[2]}"
+        raise UnsupportedUrlError(url=shown, what=str(error)) from error
+
+
+def _parse(url: str) -> S3Address:
+    parts = urlsplit(url)
+    if "@" in parts.netloc:
+        raise ValueError("keys don't belong in an address; give them through AWS_ACCESS_KEY_ID or a profile")
+    if not _BUCKET.fullmatch(parts.netloc):
+        raise ValueError("its bucket name is invalid")
+    prefix = parts.path.strip("/")
+    if prefix and not is_name(prefix):
+        raise ValueError("its prefix needs parts of letters, digits, dot, hyphen and underscore")
+    if parts.fragment:
+        raise ValueError("it has a #")
+    given = _options(parts.query)
+    _choice(given, "client", CLIENTS)
+    return S3Address(
+        bucket=parts.netloc,
+        prefix=prefix and f"{prefix}/",
+        endpoint=_endpoint(given["endpoint"]) if "endpoint" in given else None,
+        region=given.get("region"),
+        path_style=_choice(given, "path_style", ("true", "false")) == "true"
+        if "path_style" in given
+        else None,
+        ca=given_path(given["ca"]) if "ca" in given else None,
+        checksum=_choice(given, "checksum", CHECKSUMS),
+        patience=_seconds(given["patience"]) if "patience" in given else PATIENCE,
+    )
+
+
+def _options(query: str) -> dict[str, str]:
+    given: dict[str, str] = {}
+    for name, value in parse_qsl(query, keep_blank_values=True):
+        if name not in _OPTIONS:
+            raise ValueError(f"there is no option {name[:20]!r}, only {', '.join(_OPTIONS)}")
+        if name in given or not value:
+            raise ValueError(f"{name} is given twice, or without a value")
+        given[name] = value
+    return given
+
+
+def _choice(given: dict[str, str], name: str, choices: Sequence[str]) -> str:
+    """One of the choices; the first is the default."""
+    value = given.get(name, choices[0])
+    if value not in choices:
+        raise ValueError(f"{name} is one of {', '.join(sorted(choices))}, not {value[:20]!r}")
+    return value
+
+
+def _endpoint(value: str) -> str:
+    parts = urlsplit(value)
+    if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
+        raise ValueError("endpoint is http://HOST:PORT or https://HOST:PORT, without keys")
+    return value.rstrip("/")
+
+
+def _seconds(value: str) -> timedelta:
+    if not value.isascii() or not value.isdigit() or len(value) > 6:
+        raise ValueError(f"patience is a whole number of seconds, not {value[:20]!r}")
+    return timedelta(seconds=int(value))

@@ -1,0 +1,84 @@
+"""How boto3 is set up for an address."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, BinaryIO
+from urllib.parse import urlsplit
+
+import boto3
+from botocore.awsrequest import AWSConnection
+from botocore.config import Config
+
+from cw_snapshot.storage.backends.s3_address import S3Address
+
+if TYPE_CHECKING:
+    from types_boto3_s3 import S3Client
+
+CONNECT = timedelta(seconds=5)
+SILENCE = timedelta(seconds=60)
+"""How long a server may send or accept nothing before we retry. A whole request has no limit."""
+_CONNECTIONS = 32
+_REGION = "us-east-1"
+_AWS = (".amazonaws.com", ".amazonaws.com.cn")
+
+
+class Clients:
+    """Makes clients that share one endpoint and one set of keys, and never retry. Not thread-safe."""
+
+    def __init__(self, address: S3Address) -> None:
+        self._address = address
+        self._session = boto3.session.Session()
+        self._path_style = address.path_style is not False
+        self.general = self._client(CONNECT)
+        """For everything but uploads."""
+        self._endpoint = urlsplit(self.general.meta.endpoint_url)  # may come from the environment
+        if address.path_style is None and (self._endpoint.hostname or "").endswith(_AWS):
+            self._path_style = False
+            self.general = self._client(CONNECT)
+
+    def uploader(self, checksum: str) -> S3Client:
+        """A client for uploads that carry this checksum."""
+        # As boto3 does by default: TLS and a checksum together make a signature of the body unnecessary.
+        signed = self._endpoint.scheme != "https" or checksum == "off"
+        # urllib3 sends a body under the connect timeout (HTTPConnectionPool._make_request).
+        return self._client(SILENCE, payload_signing_enabled=signed)
+
+    def _client(self, connect: timedelta, **options: bool) -> S3Client:
+        address = self._address
+        s3: Any = {"addressing_style": "path" if self._path_style else "virtual", **options}
+        client = self._session.client(
+            "s3",
+            endpoint_url=address.endpoint,
+            region_name=address.region or self._session.region_name or _REGION,
+            verify=str(address.ca) if address.ca else None,
+            config=Config(
+                connect_timeout=connect.total_seconds(),
+                read_timeout=SILENCE.total_seconds(),
+                retries={"total_max_attempts": 1},
+                max_pool_connections=_CONNECTIONS,
+                s3=s3,
+                request_checksum_calculation="when_required",  # see s3_upload.py
+                # What is read is checked by our own hashes, and some servers (rclone) send the checksum
+                # of the whole object with a part of it.
+                response_checksum_validation="when_required",
+            ),
+        )
+        client.meta.events.register("before-call.s3.HeadBucket", _follow_no_redirect)
+        return client
+
+
+def _follow_no_redirect(context: dict[str, Any], **_: object) -> None:
+    """After a redirect that names no region, botocore asks for it with HeadBucket; if that is redirected
+    too, it recurses until the stack ends (S3RegionRedirectorv2.get_bucket_region)."""
+    context.setdefault("s3_redirect", {})["redirected"] = True
+
+
+def _skip_headers(_: object, answer: BinaryIO) -> None:
+    """Read the rest of a "100 Continue". botocore's own loop (1.45) spins forever if the connection ends."""
+    while (line := answer.readline()) != b"\r\n":
+        if not line:
+            raise ConnectionAbortedError("the answer broke off")
+
+
+AWSConnection._consume_headers = _skip_headers  # type: ignore[attr-defined]

@@ -1,0 +1,81 @@
+"""The body and the checksum of a PUT.
+
+Left to itself, boto3 copies a pack once to get `bytes`, and over https several more times to frame it for a
+trailing checksum. A view of the buffer and a checksum in a header halve the CPU time
+(docs/reference/benchmarks.md).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import zlib
+from base64 import b64encode
+from importlib import import_module
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.pages import Bytes
+
+
+class ChecksumUnavailableError(CwError):
+    """`checksum=crc64nvme` in the repository's address needs the package awscrt, 0.23.4 or newer.
+
+    Fix: `pip install 'cw-snapshot[crc64]'` on every node, or use `checksum=crc32`.
+    """
+
+    code = "checksum-unavailable"
+    exit_code = ExitCode.USAGE
+
+
+class Body(io.RawIOBase):
+    """A read-only file over a buffer. `read` returns views, not copies."""
+
+    def __init__(self, data: Bytes) -> None:
+        self._data = memoryview(data).cast("B")
+        self._at = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def read(self, size: int | None = -1) -> Any:
+        part = self._data[self._at :]
+        if size is not None and size >= 0:
+            part = part[:size]
+        self._at += len(part)
+        return part
+
+    def readinto(self, buffer: Any) -> int:
+        """Where awscrt is installed, botocore has it sign requests, and it reads this way."""
+        part = self.read(len(buffer))
+        buffer[: len(part)] = part
+        return len(part)
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._at = offset + {io.SEEK_SET: 0, io.SEEK_CUR: self._at, io.SEEK_END: len(self._data)}[whence]
+        return self._at
+
+
+def checksum_arguments(kind: str, data: Bytes) -> dict[str, str]:
+    """The arguments of `put_object` that send a checksum of `data`.
+
+    :param kind: `crc32`, `crc64nvme`, `md5` or `off`.
+    :raises ChecksumUnavailableError: the package that computes it is missing.
+    """
+    if kind == "off":
+        return {}
+    if kind == "md5":
+        return {"ContentMD5": b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()}
+    digest = zlib.crc32(data).to_bytes(4) if kind == "crc32" else _crc64nvme(data).to_bytes(8)
+    return {"ChecksumAlgorithm": kind.upper(), f"Checksum{kind.upper()}": b64encode(digest).decode()}
+
+
+def _crc64nvme(data: Bytes) -> int:
+    try:
+        compute = import_module("awscrt.checksums").crc64nvme
+    except (ImportError, AttributeError) as error:
+        raise ChecksumUnavailableError from error
+    return int(compute(data))

@@ -1,0 +1,47 @@
+"""Opening the backend for a repository address."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.backends.directory import DirectoryBackend
+from cw_snapshot.storage.errors import UnsupportedUrlError
+from cw_snapshot.storage.given_path import given_path
+
+_OURS = (".", "lost+found", "packs", "index", "manifests", "snapshots", "keys", "spare")
+"""Possible leftovers of a new file system or an interrupted init."""
+_SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://", re.ASCII)
+
+
+def _has_other_files(folder: Path) -> bool:
+    """Whether a folder is used for something other than a repository."""
+    if not folder.is_dir() or (folder / layout.CONFIG).exists():
+        return False
+    return any(not name.name.startswith(_OURS) for name in folder.iterdir())
+
+
+def open_backend(url: str | Path, *, create: bool = False) -> Backend:
+    """The backend at `url`, a path or `s3://…`. `create` makes what a new repository needs.
+
+    :raises UnsupportedUrlError: for any other kind of address.
+    """
+    text = str(url)
+    if not text or "\0" in text:
+        raise UnsupportedUrlError(url=repr(text), what="it is no path")
+    scheme = _SCHEME.match(text)
+    if scheme is None:
+        try:
+            folder = given_path(url)
+        except ValueError as error:
+            raise UnsupportedUrlError(url=text, what=str(error)) from error
+        if create and _has_other_files(folder):
+            raise UnsupportedUrlError(url=text, what="the folder holds other files")
+        return DirectoryBackend(folder, create=create)
+    if scheme[1].lower() == "s3":
+        from cw_snapshot.storage.backends.s3_open import open_s3  # boto3 takes long to import
+
+        return open_s3(text)
+    raise UnsupportedUrlError(url=text.partition("?")[0], what=f"{scheme[1]}:// is not known")

@@ -1,0 +1,59 @@
+"""Marks for bad snapshots: they could not be restored, or were found damaged.
+
+A mark is an empty object. It lives in the repository, so that a job restarted on another machine does not
+retry a snapshot that failed here.
+
+Bad packs are condemned, as in a prune: their chunks stay readable, but takes store them again. Otherwise one
+flipped bit in data that a job never changes would damage all its later snapshots.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import ChunkDamagedError, PackDamagedError
+from cw_snapshot.storage.format.commit import SnapshotRef, check_identity, is_snapshot_id
+
+
+def mark_bad(repository: Repository, ref: SnapshotRef) -> None:
+    """Mark a snapshot as bad. Deleting the snapshot removes the mark."""
+    repository.backend.put(layout.mark_name(ref.job, ref.snapshot), b"")
+
+
+def unmark(repository: Repository, ref: SnapshotRef) -> None:
+    """Remove a snapshot's mark."""
+    repository.backend.delete(layout.mark_name(ref.job, ref.snapshot))
+
+
+def bad_snapshots(repository: Repository, job: str | None = None) -> set[SnapshotRef]:
+    """All marked snapshots, or those of one job."""
+    prefix = layout.BAD
+    if job is not None:
+        check_identity("job id", job)
+        prefix += f"{job}/"
+    names = (found.name.split("/") for found in repository.backend.list(prefix))
+    return {
+        SnapshotRef(parts[1], parts[2]) for parts in names if len(parts) == 3 and is_snapshot_id(parts[2])
+    }
+
+
+def distrust_packs(repository: Repository, problems: Iterable[CwError]) -> None:
+    """Stop takes from relying on the packs that `problems` report as damaged.
+
+    A prune copies their intact chunks. It deletes the packs once no snapshot needs the rest, because the
+    snapshot is gone or a later take stored the same chunks again.
+    """
+    damaged = {
+        digest
+        for problem in problems
+        if isinstance(problem, ChunkDamagedError | PackDamagedError)
+        and (digest := layout.digest_of(problem.fields["name"])) is not None
+    }
+    known = trash.condemned_among(trash.read_trash(repository.backend, repository.sealer), damaged)
+    trash.condemn(
+        repository.backend, repository.sealer, trash.SHORTEST_GRACE, sorted(damaged - set(known)), ()
+    )

@@ -1,0 +1,108 @@
+"""In which order the snapshots of a job were taken. Pure.
+
+Clocks are unreliable: they get set back, and they differ between machines. So each take records the job's
+existing snapshots (`Commit.before`). Two snapshots may not list each other, if an older version took one or
+they were copied from different repositories. Then the incarnation decides, and after it the time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime, timedelta
+from heapq import heappop, heappush, merge
+from itertools import accumulate, groupby, pairwise
+
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef, snapshot_time
+
+_CLOCKS_DIFFER = timedelta(hours=1)
+"""The largest clock skew between healthy machines."""
+_WORTH_A_WORD = timedelta(minutes=1)
+_Key = tuple[int, bool, datetime, str]
+
+
+def in_order(commits: Iterable[Commit], now: datetime) -> list[Commit]:
+    """Snapshots by job, and of each job from the oldest to the newest.
+
+    :param now: detects wrong times in the future. Such a snapshot counts as old. Otherwise, where only time
+        decides, it would stay the newest until that time arrives.
+    """
+    ordered: list[Commit] = []
+    for _, own in groupby(sorted(commits, key=lambda commit: commit.job), key=lambda commit: commit.job):
+        ordered += _one_job({commit.snapshot: commit for commit in own}, now)
+    return ordered
+
+
+def _one_job(commits: dict[str, Commit], now: datetime) -> Iterator[Commit]:
+    def key(commit: Commit) -> _Key:
+        return commit.incarnation, commit.created <= now + _CLOCKS_DIFFER, commit.created, commit.snapshot
+
+    later: dict[str, list[str]] = {name: [] for name in commits}
+    waits_for = dict.fromkeys(commits, 0)
+    for name, commit in commits.items():
+        for earlier in set(commit.before) & commits.keys() - {name}:
+            later[earlier].append(name)
+            waits_for[name] += 1
+    ready: list[_Key] = []
+    for name, commit in commits.items():
+        if not waits_for[name]:
+            heappush(ready, key(commit))
+    left = dict(commits)
+    while left:
+        # Valid takes never form a cycle. If there is one, break it anywhere.
+        *_, name = heappop(ready) if ready else min(map(key, left.values()))
+        yield left.pop(name)
+        for following in later[name]:
+            waits_for[following] -= 1
+            if not waits_for[following] and following in left:
+                heappush(ready, key(left[following]))
+
+
+def stand_in(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
+    """Infer the position of a snapshot with an unreadable commit from the job's other snapshots: it is newer
+    than those that recorded their predecessors and do not list it."""
+    # An id has whole seconds. Its end is the safe guess: a damaged newest snapshot must not go unnoticed.
+    time = snapshot_time(damaged.snapshot).replace(microsecond=999_999)
+    incarnation = max((commit.incarnation for commit in known if commit.created <= time), default=0)
+    before = (other.snapshot for other in known if other.before and damaged.snapshot not in other.before)
+    return Commit(damaged.job, damaged.snapshot, incarnation, time, nodes=(), before=tuple(before))
+
+
+def rival(ordered: Sequence[Commit], now: datetime) -> Commit | None:
+    """The snapshot of a job that may be newer than the last of `ordered`: its time is later, and the last
+    take has not seen it. An older version creates these for a job restarted on another machine, with
+    incarnation 0."""
+    if not ordered:
+        return None
+    last = ordered[-1]
+    later = (c for c in ordered if last.created < c.created <= now + _CLOCKS_DIFFER)
+    return max(
+        (commit for commit in later if commit.snapshot not in last.before),
+        key=lambda commit: commit.created,
+        default=None,
+    )
+
+
+def timeline(ordered: Iterable[Commit]) -> list[Commit]:
+    """All snapshots in one sequence: in order within a job, by time across jobs."""
+    rows = []
+    for _, own in groupby(ordered, key=lambda commit: commit.job):
+        commits = list(own)
+        rows.append([*zip(accumulate((commit.created for commit in commits), max), commits, strict=True)])
+    return [commit for _, commit in merge(*rows, key=lambda row: row[0])]
+
+
+def clock_notes(ordered: Iterable[Commit], now: datetime) -> list[str]:
+    """Notes about clock disagreements, one line per snapshot."""
+    commits = list(ordered)
+    notes = []
+    for before, commit in pairwise([None, *commits]):
+        assert commit is not None
+        name, at = f"{commit.job}/{commit.snapshot}", f"{commit.created:%Y-%m-%d %H:%M:%S} UTC"
+        if commit.created > now + _WORTH_A_WORD:
+            notes.append(f"{name}: its time is {at}, in the future: a clock is wrong, or was")
+        elif before and before.job == commit.job and commit.created < before.created:
+            notes.append(
+                f"{name}: its time is {at}, earlier than that of the snapshot before it, {before.snapshot}: "
+                "clocks disagree"
+            )
+    return notes

@@ -1,0 +1,392 @@
+"""One repository: opening and creating it, its snapshots, its index."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import InternalError
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import ASKERS, Backend
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.load_index import OnDamage, load_index
+from cw_snapshot.storage.catalog.order import in_order, stand_in
+from cw_snapshot.storage.catalog.owners import LATEST, owner_of_commit, parse_latest
+from cw_snapshot.storage.catalog.trash import TrashEntry
+from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.encryption.keyring import Keyring, Opened
+from cw_snapshot.storage.encryption.keys import Effort, Secret, WrappingSecret
+from cw_snapshot.storage.errors import (
+    CommitDamagedError,
+    ConfigDamagedError,
+    IndexDamagedError,
+    IntegrityError,
+    NameTakenError,
+    NotEncryptedError,
+    ObjectMissingError,
+    PackDamagedError,
+    RepositoryExistsError,
+    RepositoryNotFoundError,
+    SeveralOwnersError,
+    SnapshotAmbiguousError,
+    SnapshotNotFoundError,
+    StoreNotPermittedError,
+)
+from cw_snapshot.storage.format.chunker import ChunkerParams
+from cw_snapshot.storage.format.commit import (
+    MAX_COMMIT_SIZE,
+    Commit,
+    NodeManifest,
+    SnapshotRef,
+    check_identity,
+    decode_commit,
+    encode_commit,
+    is_snapshot_id,
+    new_snapshot_id,
+)
+from cw_snapshot.storage.format.config import RepositoryConfig, decode_config, encode_config, new_config
+from cw_snapshot.storage.format.index import MAX_INDEX_SIZE, ChunkIndex, IndexedPack, decode_index
+from cw_snapshot.storage.pages import Bytes
+
+_MAX_CONFIG_SIZE = 1 << 20
+_ID_TRIES = 8
+MOST_BEFORE = 256
+"""Most predecessors that a commit lists."""
+
+
+class Repository:
+    """Chunks, packs, indexes and manifests in one place. Holds no state but its config: thread-safe."""
+
+    def __init__(self, backend: Backend, config: RepositoryConfig, opened_by: str | None = None) -> None:
+        self.backend = backend
+        self.config = config
+        self.opened_by = opened_by
+        """Id of the key that opened it, if it is encrypted and one did."""
+        self.sealer = Sealer(config.repository_id, config.master)
+        """Everything stored passes through it."""
+        self.warn: OnDamage = lambda _: None
+        """Called for non-fatal damage."""
+        self.deleting: Callable[[SnapshotRef], AbstractContextManager[dict[str, Any]]]
+        self.deleting = lambda _: nullcontext({})
+        """Surrounds each deletion of a snapshot. Yields a record, whose `outcome` may be set."""
+
+    @classmethod
+    def init(
+        cls,
+        backend: Backend,
+        *,
+        chunker: ChunkerParams | None = None,
+        keys: Sequence[WrappingSecret] = (),
+        effort: Effort | None = None,
+    ) -> Repository:
+        """Create a repository in an empty store, with a new random id and key.
+
+        :param keys: each opens the repository, which is encrypted; without any it is not.
+        :param effort: the cost of hashing a passphrase.
+        :raises RepositoryExistsError: there is one, or there are packs of one without a config.
+        """
+        if backend.head(layout.CONFIG) is not None:
+            raise RepositoryExistsError(store=backend.location, what="it has a config")
+        for prefix in (layout.PACKS, layout.SNAPSHOTS):
+            for found in backend.list(prefix):
+                raise RepositoryExistsError(
+                    store=backend.location, what=f"it has no config, but {found.name}"
+                )
+        backend.check_writable()
+        conditional = _honours_conditions(backend)
+        config = new_config(chunker, conditional_writes=conditional, encrypt=bool(keys))
+        if config.master is not None:
+            keyring = Keyring(backend, config.repository_id)
+            for secret in keys:  # before the config: with it the repository exists
+                keyring.add(config.master, secret, effort=effort)
+        data = encode_config(config)
+        if not backend.put_if_absent(layout.CONFIG, data):
+            raise RepositoryExistsError(store=backend.location, what="it was created a moment ago")
+        backend.put(layout.SPARE + layout.CONFIG, data)
+        return cls(backend, config)
+
+    @classmethod
+    def open(cls, where: str | Path | Backend, keys: Sequence[Secret] = ()) -> Repository:
+        """Open the repository at a URL or in a backend.
+
+        :param keys: one of them must open it if it is encrypted.
+        :raises RepositoryNotFoundError: there is none.
+        :raises KeyNeededError, WrongKeyError: it is encrypted, and `keys` don't open it.
+        :raises NotEncryptedError: it is not, although keys were given. Anyone who can write to the store
+            could have replaced it, to receive the next snapshots in the clear.
+        :raises UnsupportedFormatError: a newer version made it.
+        :raises ConfigDamagedError: its config can't be trusted.
+        """
+        backend = where if isinstance(where, Backend) else open_backend(where)
+        if backend.head(layout.CONFIG) is None:
+            with suppress(ObjectMissingError):
+                backend.get_range(layout.CONFIG)  # reports a missing bucket
+            raise RepositoryNotFoundError(store=backend.location)
+        data = layout.read_whole(backend, layout.CONFIG, limit=_MAX_CONFIG_SIZE, damaged=ConfigDamagedError)
+        opened = Opened(b"", None)
+
+        def unlock(repository_id: str) -> bytes:
+            nonlocal opened
+            opened = Keyring(backend, repository_id).unlock(keys)
+            return opened.master
+
+        config = decode_config(data, layout.CONFIG, unlock)
+        if keys and config.master is None:
+            raise NotEncryptedError(store=backend.location)
+        return cls(backend, config, opened.key_id)
+
+    # --- snapshots --------------------------------------------------------------------------
+
+    def commit(
+        self,
+        *,
+        job: str,
+        incarnation: int,
+        nodes: Iterable[NodeManifest],
+        indexes: Iterable[str] = (),
+        name: str | None = None,
+        summary: Mapping[str, Any] | None = None,
+        now: datetime | None = None,
+    ) -> Commit:
+        """Create the commit object: once this returns, the snapshot exists.
+
+        Call it last, when every manifest, index and pack that it depends on is durable.
+
+        :raises BadIdentityError: `job`, `name` or a node's name can't be used.
+        """
+        created = (now or datetime.now(UTC)).astimezone(UTC)
+        nodes, indexes = tuple(nodes), tuple(indexes)
+        before = self.predecessors(job)
+        for _ in range(_ID_TRIES):
+            commit = Commit(
+                job=job,
+                snapshot=new_snapshot_id(created),
+                incarnation=incarnation,
+                created=created,
+                nodes=nodes,
+                indexes=indexes,
+                name=name,
+                summary=summary or {},
+                before=before,
+            )
+            if self.add_commit(commit):
+                return commit
+        raise InternalError(what="no free snapshot id was found")
+
+    def predecessors(self, job: str) -> tuple[str, ...]:
+        """`Commit.before` for the job's next snapshot."""
+        before = self.list_snapshots(job)
+        if len(before) > MOST_BEFORE:
+            before = self.history(job)[-MOST_BEFORE:]
+        return tuple(ref.snapshot for ref in before)
+
+    def add_commit(self, commit: Commit) -> bool:
+        """Create the commit object of a snapshot that already has an id, such as one from another repository.
+
+        Like `commit`, call it last. False if there is a snapshot of that job and id.
+        """
+        return self._create(commit.ref.name, encode_commit(commit, self.sealer))
+
+    def list_snapshots(self, job: str | None = None) -> list[SnapshotRef]:
+        """All snapshots, or those of one job, by job and id."""
+        prefix = layout.SNAPSHOTS
+        if job is not None:
+            check_identity("job id", job)
+            prefix += f"{job}/"
+        refs = []
+        for found in self.backend.list(prefix):
+            parts = found.name.split("/")
+            if len(parts) == 3 and is_snapshot_id(parts[2]):
+                refs.append(SnapshotRef(job=parts[1], snapshot=parts[2]))
+        return sorted(refs)
+
+    def history(self, job: str) -> list[SnapshotRef]:
+        """A job id's snapshots, damaged ones too, in the order of their takes, whatever clocks say."""
+        known, damaged = self._commits_of(job)
+        return _ordered([*known, *damaged])
+
+    def history_for(self, token: str) -> list[SnapshotRef]:
+        """The history of the job in `latest:JOB[@OWNER]`. A damaged commit may be any owner's.
+
+        :raises SeveralOwnersError: the token must name one.
+        """
+        job, owner = parse_latest(token)
+        known, damaged = self._commits_of(job)
+        if owner is None and len(owners := sorted(set(map(owner_of_commit, known)))) > 1:
+            raise SeveralOwnersError(job=job, owners=", ".join(owners), example=owners[-1])
+        own = [commit for commit in known if owner in (None, owner_of_commit(commit))]
+        return _ordered([*own, *damaged]) if own or not known else []
+
+    def _commits_of(self, job: str) -> tuple[list[Commit], list[Commit]]:
+        """The readable commits under a job id, and stand-ins for the damaged ones."""
+        refs = self.list_snapshots(job)
+        found = self._read_each(refs)
+        known = [commit for commit in found if isinstance(commit, Commit)]
+        damaged = [
+            stand_in(ref, known)
+            for ref, what in zip(refs, found, strict=True)
+            if isinstance(what, IntegrityError)
+        ]
+        return known, damaged
+
+    def read_commit(self, ref: SnapshotRef) -> Commit:
+        """The commit of `ref`, checked.
+
+        :raises SnapshotNotFoundError: there is none (any more).
+        :raises CommitDamagedError: it can't be trusted.
+        """
+        try:
+            data = layout.read_whole(
+                self.backend, ref.name, limit=MAX_COMMIT_SIZE, damaged=CommitDamagedError
+            )
+        except ObjectMissingError as error:
+            raise SnapshotNotFoundError(token=f"{ref.job}/{ref.snapshot}") from error
+        return decode_commit(data, ref, self.sealer)
+
+    def read_commits(self, refs: Iterable[SnapshotRef]) -> tuple[list[Commit], list[IntegrityError]]:
+        """The commits of `refs` that still exist, in order, and the errors of damaged ones."""
+        found = self._read_each(refs)
+        commits = [commit for commit in found if isinstance(commit, Commit)]
+        return commits, [error for error in found if isinstance(error, IntegrityError)]
+
+    def _read_each(self, refs: Iterable[SnapshotRef]) -> list[Commit | IntegrityError | None]:
+        """For each: its commit, its error, or None if it is gone."""
+
+        def read(ref: SnapshotRef) -> Commit | IntegrityError | None:
+            try:
+                return self.read_commit(ref)
+            except SnapshotNotFoundError:
+                return None
+            except IntegrityError as error:
+                return error
+
+        with ThreadPoolExecutor(ASKERS) as pool:
+            return list(pool.map(read, refs))
+
+    def find(self, token: str) -> SnapshotRef:
+        """The one snapshot that `token` names: an id, a name, `latest:JOB[@OWNER]`, or an id prefix.
+
+        A whole id or name wins over a prefix of another id. The latest is the newest that is not marked as
+        bad; if all are, the newest.
+
+        :raises SnapshotNotFoundError: it names none.
+        :raises SnapshotAmbiguousError: it names several; they are in the evidence.
+        :raises SeveralOwnersError: as :meth:`history_for`.
+        """
+        if token.startswith(LATEST):
+            return self._latest(token)
+        refs = self.list_snapshots()
+        damaged: list[IntegrityError] = []
+        found = [ref for ref in refs if ref.snapshot == token]
+        if not found:
+            commits, damaged = self.read_commits(refs)
+            found = [commit.ref for commit in commits if commit.name == token]
+        if not found and token:
+            found = [ref for ref in refs if ref.snapshot.startswith(token)]
+        if not found:
+            raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged])
+        if len(found) > 1:
+            candidates = [f"{ref.job}/{ref.snapshot}" for ref in found]
+            raise SnapshotAmbiguousError(token=token, count=len(found), evidence=candidates)
+        return found[0]
+
+    def refuse_name(self, name: str) -> None:
+        """Raise :class:`NameTakenError` unless a new snapshot can have this name."""
+        if name == "latest" or is_snapshot_id(name):
+            raise NameTakenError(name=name, why="it means something else")
+        for commit in self.read_commits(self.list_snapshots())[0]:
+            if commit.name == name:
+                raise NameTakenError(name=name, why=f"{commit.job}/{commit.snapshot} is")
+
+    def delete_snapshot(self, ref: SnapshotRef) -> None:
+        """Delete the commit object: the snapshot no longer exists. Its chunks stay until a prune.
+
+        :raises SnapshotNotFoundError: there is none.
+        """
+        if self.backend.head(ref.name) is None:
+            raise SnapshotNotFoundError(token=f"{ref.job}/{ref.snapshot}")
+        with self.deleting(ref):
+            self.backend.delete(ref.name)
+        self.backend.delete(layout.mark_name(ref.job, ref.snapshot))
+
+    def _latest(self, token: str) -> SnapshotRef:
+        refs = self.history_for(token)
+        if not refs:
+            raise SnapshotNotFoundError(token=token)
+        bad = {found.name for found in self.backend.list(f"{layout.BAD}{refs[0].job}/")}
+        return ([ref for ref in refs if layout.mark_name(ref.job, ref.snapshot) not in bad] or refs)[-1]
+
+    def _create(self, name: str, data: Bytes) -> bool:
+        if self.config.conditional_writes and _honours_conditions(self.backend):  # it may have changed
+            return self.backend.put_if_absent(name, data)
+        # The store can't arbitrate. The id is random, and only one coordinator commits for a job.
+        if self.backend.head(name) is not None:
+            return False
+        self.backend.put(name, data)
+        return True
+
+    # --- index ------------------------------------------------------------------------------
+
+    def read_index(self, digest: str) -> list[IndexedPack]:
+        """One index object, checked."""
+        name = layout.index_name(digest)
+        data = layout.read_addressed(self.backend, name, limit=MAX_INDEX_SIZE, damaged=IndexDamagedError)
+        return decode_index(data, name, self.sealer)
+
+    def list_indexes(self) -> Sequence[str]:
+        """Digests of all index objects."""
+        digests = (layout.digest_of(found.name) for found in self.backend.list(layout.INDEXES))
+        return [digest for digest in digests if digest is not None]
+
+    def list_packs(self) -> dict[str, int]:
+        """Size in bytes of every pack object, by digest."""
+        packs = {}
+        for found in self.backend.list(layout.PACKS):
+            digest = layout.digest_of(found.name)
+            if digest is not None and found.name == layout.pack_name(digest):
+                packs[digest] = found.size
+        return packs
+
+    def load_index(
+        self, on_damage: OnDamage | None = None, trash: Iterable[TrashEntry] | None = None
+    ) -> ChunkIndex:
+        """All index objects in one, compared with the packs that are really there.
+
+        A pack that is gone or has the wrong size counts as lost, one that a prune will delete as condemned: a
+        take stores their chunks again instead of relying on them.
+
+        The content of a damaged index object is read from the packs, and can be restored, but no take relies
+        on it. `repo verify` reports it, and a prune waits until it is repaired.
+
+        :param on_damage: called with each index object's error, instead of `warn`.
+        :param trash: the entries that condemn; None for all there are.
+        :raises UnsupportedFormatError: a newer version has written an index object, and there is no
+            `on_damage`.
+        """
+        return load_index(self, on_damage, trash)
+
+    def explain_lost(self, digest: str, size: int) -> IntegrityError:
+        """The error for a lost pack: it is missing or has the wrong size."""
+        name = layout.pack_name(digest)
+        found = self.backend.head(name)
+        if found is None:
+            return ObjectMissingError(name=name, store=self.backend.location)
+        return PackDamagedError(name=name, what=f"it has {found} bytes instead of {size}")
+
+
+def _ordered(commits: Iterable[Commit]) -> list[SnapshotRef]:
+    return [commit.ref for commit in in_order(commits, datetime.now(UTC))]
+
+
+def _honours_conditions(backend: Backend) -> bool:
+    """Test whether a second put_if_absent fails; some servers ignore the condition."""
+    name = f"{layout.PROBES}{secrets.token_hex(8)}"
+    honoured = backend.put_if_absent(name, b"1") and not backend.put_if_absent(name, b"2")
+    with suppress(StoreNotPermittedError):  # append-only keys: a prune with other keys cleans up
+        backend.delete(name)
+    return honoured

@@ -1,0 +1,128 @@
+"""Which snapshots to keep: restic's rules, applied per job, which is an id and an owner. Pure.
+
+A rule such as `daily=7` keeps the newest snapshot of each of the last seven days that have one; while there
+are fewer such days, also the oldest snapshot of all, so that a job's history is as long as it can be. A
+snapshot stays if any rule keeps it. Whatever the rules say, the newest good snapshot of a job stays,
+and so does every one that is pinned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta, tzinfo
+from itertools import groupby
+
+from cw_snapshot.storage.format.commit import SnapshotRef
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """A snapshot as the rules see it."""
+
+    ref: SnapshotRef
+    created: datetime
+    """Aware."""
+    pinned: bool = False
+    good: bool = True
+    """Whether it can be restored. A bad one counts for no rule, and expires once a newer good one exists."""
+    rival: bool = False
+    """It may be the newest: its time suggests so, and nothing contradicts that."""
+    owner: str = ""
+
+
+@dataclass(frozen=True)
+class RetentionPolicy:
+    """How many to keep of each kind; 0 for a rule that is not used. Without any rule everything stays."""
+
+    last: int = 0
+    hourly: int = 0
+    daily: int = 0
+    weekly: int = 0
+    monthly: int = 0
+    yearly: int = 0
+    within: timedelta | None = None
+    """Keep everything within this time of the job's newest snapshot."""
+    zone: tzinfo = UTC
+    """Where hours, days, weeks (from Monday), months and years begin."""
+
+    @property
+    def empty(self) -> bool:
+        """No rule is used."""
+        return self.within is None and not any(count for _, count, _ in _counting_rules(self))
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """The decision for one snapshot."""
+
+    ref: SnapshotRef
+    reasons: tuple[str, ...]
+    """Why it stays: `pinned`, `newest`, or the names of rules. None: it goes."""
+
+    @property
+    def stays(self) -> bool:
+        return bool(self.reasons)
+
+
+def judge(candidates: Iterable[Candidate], policy: RetentionPolicy, now: datetime) -> list[Verdict]:
+    """One verdict for each snapshot.
+
+    :param candidates: by job id and owner, then from the oldest to the newest; so are the verdicts.
+    """
+    verdicts = []
+    for _, snapshots in groupby(candidates, key=lambda found: (found.ref.job, found.owner)):
+        verdicts += _judge_job(list(snapshots), policy, now)
+    return verdicts
+
+
+def _judge_job(snapshots: list[Candidate], policy: RetentionPolicy, now: datetime) -> list[Verdict]:
+    """`snapshots` are those of one job, from the oldest to the newest."""
+    reasons: dict[SnapshotRef, list[str]] = {found.ref: [] for found in snapshots}
+    for found in snapshots:
+        if found.pinned:
+            reasons[found.ref].append("pinned")
+        if policy.empty:
+            reasons[found.ref].append("no rule")
+        if found.rival:
+            reasons[found.ref].append("newest by its time")
+    good = [found for found in reversed(snapshots) if found.good]
+    for found in reversed(snapshots):
+        if good and found is good[0]:
+            reasons[found.ref].append("newest")
+            break
+        reasons[found.ref].append("no newer one is good")
+    for name, count, period in _counting_rules(policy):
+        seen: set[Hashable] = set()
+        for found in good:
+            key = period(found.created.astimezone(policy.zone)) if period else found.ref
+            if len(seen) >= count:
+                break
+            if key not in seen:
+                seen.add(key)
+                reasons[found.ref].append(name)
+        if period and good and len(seen) < count and name not in reasons[good[-1].ref]:
+            reasons[good[-1].ref].append(f"oldest {name}")
+    if policy.within is not None and good:
+        newest = min(good[0].created, now)  # a future time must not age the others
+        for found in good:
+            if newest - found.created <= policy.within:
+                reasons[found.ref].append("within")
+    return [Verdict(found.ref, tuple(reasons[found.ref])) for found in snapshots]
+
+
+Period = Callable[[datetime], Hashable] | None
+"""Maps a local time to its period. Only the newest snapshot per period is needed. None: each one counts."""
+
+
+def _counting_rules(policy: RetentionPolicy) -> tuple[tuple[str, int, Period], ...]:
+    """Name, count and period of each."""
+    return (
+        ("last", policy.last, None),
+        # When clocks are set back, one hour comes twice.
+        ("hourly", policy.hourly, lambda at: (at.date(), at.hour, at.utcoffset())),
+        ("daily", policy.daily, lambda at: at.date()),
+        ("weekly", policy.weekly, lambda at: at.isocalendar()[:2]),
+        ("monthly", policy.monthly, lambda at: (at.year, at.month)),
+        ("yearly", policy.yearly, lambda at: at.year),
+    )

@@ -1,0 +1,47 @@
+"""The snapshot facts that retention rules need: creation times, pins, marks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+
+from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
+from cw_snapshot.storage.catalog.order import in_order, rival
+from cw_snapshot.storage.catalog.owners import owner_of_commit
+from cw_snapshot.storage.catalog.pins import list_pins
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.catalog.retention import Candidate
+from cw_snapshot.storage.errors import IntegrityError
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+
+
+def candidates(
+    repository: Repository, refs: Sequence[SnapshotRef], damaged: Callable[[IntegrityError], None]
+) -> list[Candidate]:
+    """The snapshots that are still there, by job id and owner, and from the oldest to the newest.
+
+    :param damaged: called for a commit that can't be read; if it returns, that snapshot is left out.
+    """
+    pinned, bad = list_pins(repository), bad_snapshots(repository)
+    commits, problems = repository.read_commits(refs)
+    for problem in problems:
+        damaged(problem)
+    jobs: dict[tuple[str, str], list[Commit]] = {}
+    for commit in commits:
+        jobs.setdefault((commit.job, owner_of_commit(commit)), []).append(commit)
+    now, found = datetime.now(UTC), list[Candidate]()
+    for (_, owner), own in sorted(jobs.items()):
+        ordered = in_order(own, now)
+        may_be_newest = rival([commit for commit in ordered if commit.ref not in bad], now)
+        found += [
+            Candidate(
+                commit.ref,
+                commit.created,
+                pinned=commit.ref in pinned,
+                good=commit.ref not in bad,
+                rival=commit is may_be_newest,
+                owner=owner,
+            )
+            for commit in ordered
+        ]
+    return found

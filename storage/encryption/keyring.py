@@ -1,0 +1,131 @@
+"""The keys of one encrypted repository: finding the matching one, adding and removing."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.encryption.keys import (
+    MAX_KEY_OBJECT,
+    Effort,
+    MasterKey,
+    Secret,
+    StoredKey,
+    WrappingSecret,
+    decode_key,
+    wrap_key,
+)
+from cw_snapshot.storage.errors import (
+    IntegrityError,
+    KeyDamagedError,
+    KeyInUseError,
+    KeyNeededError,
+    KeyNeededStillError,
+    KeyNotFoundError,
+    ObjectMissingError,
+    WrongKeyError,
+)
+from cw_snapshot.storage.pages import Bytes
+
+
+@dataclass(frozen=True)
+class Opened:
+    """A master key, and the key object that gave it."""
+
+    master: bytes = field(repr=False)
+    key_id: str | None
+    """None if the master key itself was given."""
+
+
+class Keyring:
+    """The objects below `keys/`."""
+
+    def __init__(self, backend: Backend, repository_id: str) -> None:
+        self._backend = backend
+        self._repository_id = repository_id
+
+    def list(self) -> tuple[list[StoredKey], list[IntegrityError]]:
+        """All keys, oldest first, and the errors of unreadable ones."""
+        found, problems = [], []
+        for entry in list(self._backend.list(layout.KEYS)):
+            try:
+                data = layout.read_whole(
+                    self._backend, entry.name, limit=MAX_KEY_OBJECT, damaged=KeyDamagedError
+                )
+                key = decode_key(data, entry.name)
+            except ObjectMissingError:
+                continue  # removed a moment ago
+            except IntegrityError as error:
+                problems.append(error)
+                continue
+            if key.repository_id == self._repository_id:  # skip leftovers of an interrupted init
+                found.append(key)
+        return sorted(found, key=lambda key: (key.created, key.id)), problems
+
+    def unlock(self, secrets: Sequence[Secret]) -> Opened:
+        """The master key, by the first of `secrets` that opens any key.
+
+        :raises KeyNeededError: there are no secrets.
+        :raises WrongKeyError: none matches.
+        """
+        if not secrets:
+            raise KeyNeededError(store=self._backend.location)
+        for secret in secrets:
+            if isinstance(secret, MasterKey):
+                return Opened(secret.key, None)
+        wrapping = [secret for secret in secrets if not isinstance(secret, MasterKey)]
+        keys, problems = self.list()
+        for secret in wrapping:
+            for key in keys:
+                master = key.unwrap(secret)
+                if master is not None:
+                    return Opened(master, key.id)
+        there = [f"{key.id}: {key.kind} {key.label}".rstrip() for key in keys]
+        raise WrongKeyError(
+            store=self._backend.location,
+            tried=" and ".join(f"the {secret.kind} of {secret.origin}" for secret in wrapping),
+            evidence=[*there, *(f"{problem.message} {problem.fix}" for problem in problems)],
+        )
+
+    def opened_by(self, secret: WrappingSecret) -> str | None:
+        """The id of a key that `secret` opens."""
+        return next((key.id for key in self.list()[0] if key.unwrap(secret) is not None), None)
+
+    def add(
+        self, master: bytes, secret: WrappingSecret, label: str = "", effort: Effort | None = None
+    ) -> str:
+        """Let `secret` open the repository too. Returns the new key's id."""
+        key_id, data = wrap_key(master, secret, self._repository_id, label, effort)
+        self._put(layout.key_name(key_id), data)
+        return key_id
+
+    def remove(self, key_id: str, opened_by: str | None) -> None:
+        """Remove a key, so that its secret no longer opens the repository.
+
+        :param opened_by: the key that opened the repository. It can't be removed, so one key with a known
+            secret always remains.
+        :raises KeyInUseError: it is the key that opened the repository.
+        :raises KeyNotFoundError: there is none with this id.
+        :raises KeyNeededStillError: somebody else has removed `opened_by` at the same time.
+        """
+        if key_id == opened_by:
+            raise KeyInUseError(key=key_id)
+        name = layout.key_name(key_id)
+        if all(entry.name != name for entry in self._backend.list(layout.KEYS)):
+            raise KeyNotFoundError(key=key_id)
+        try:
+            data = self._backend.get_range(name)
+        except ObjectMissingError as error:  # somebody else has just removed it
+            raise KeyNotFoundError(key=key_id) from error
+        for copy in (layout.SPARE + name, name):
+            self._backend.delete(copy)
+        # If two callers remove each other's key, the later one notices here.
+        if opened_by is not None and self._backend.head(layout.key_name(opened_by)) is None:
+            self._put(name, data)
+            raise KeyNeededStillError(key=key_id, gone=opened_by)
+
+    def _put(self, name: str, data: Bytes) -> None:
+        for copy in (layout.SPARE + name, name):
+            self._backend.put(copy, data)

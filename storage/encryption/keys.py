@@ -1,0 +1,195 @@
+"""Keys: the secrets that open an encrypted repository.
+
+Each object `keys/<id>` holds the repository's master key, wrapped by one passphrase or one key file. They can
+be added and removed without touching anything else; the master key never changes.
+"""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Any
+
+from argon2.low_level import Type, hash_secret_raw
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from cw_snapshot.storage.documents import Fields, canonical, check_seal, parse_object, seal
+from cw_snapshot.storage.encryption.cipher import KEY_SIZE, SALT_SIZE, TAG_SIZE, derive_key
+from cw_snapshot.storage.errors import KeyDamagedError, UnsupportedFormatError
+
+SCHEMA = "cw-snapshot/key/1"
+MAX_KEY_OBJECT = 64 << 10
+"""Largest key object that a reader accepts, in bytes."""
+ID_SIZE = 8
+LEAST_KEY_FILE = 32
+"""Minimum size of a key file, in bytes."""
+LONGEST_LABEL = 200
+
+_PASSPHRASE, _KEY_FILE = "argon2id", "hkdf-sha256"
+_ONLY = bytes(12)
+"""The nonce of a key that seals one thing."""
+
+_MOST_MEMORY, _MOST_PASSES, _MOST_LANES = 4 << 20, 64, 64
+"""Higher than any of our keys needs. Write access to the store must not be enough to keep readers busy
+forever."""
+
+
+@dataclass(frozen=True)
+class Passphrase:
+    """A secret that a person can remember."""
+
+    data: bytes = field(repr=False)
+    origin: str
+    """Where it came from, for messages."""
+
+    kind = "passphrase"
+
+
+@dataclass(frozen=True)
+class KeyFile:
+    """At least `LEAST_KEY_FILE` random bytes, in whatever form."""
+
+    data: bytes = field(repr=False)
+    origin: str
+
+    kind = "key file"
+
+
+@dataclass(frozen=True)
+class MasterKey:
+    """The repository's own key, as the coordinator hands it to agents."""
+
+    key: bytes = field(repr=False)
+
+
+WrappingSecret = Passphrase | KeyFile
+Secret = WrappingSecret | MasterKey
+
+
+@dataclass(frozen=True)
+class Effort:
+    """The cost of trying one passphrase, as RFC 9106 recommends for low-memory machines."""
+
+    memory_kib: int = 64 << 10
+    passes: int = 3
+    lanes: int = 4
+
+
+@dataclass(frozen=True)
+class StoredKey:
+    """A key object."""
+
+    id: str
+    kind: str
+    """`passphrase` or `key file`."""
+    label: str
+    created: datetime
+    """UTC."""
+    repository_id: str
+    document: dict[str, Any] = field(repr=False)
+
+    def unwrap(self, secret: WrappingSecret) -> bytes | None:
+        """The master key, or None if `secret` does not open it."""
+        if secret.kind != self.kind:
+            return None
+        wrapped = bytes.fromhex(self.document["wrapped"])
+        try:
+            return AESGCM(_wrapping_key(secret, self.document["kdf"])).decrypt(
+                _ONLY, wrapped, _bound(self.document)
+            )
+        except InvalidTag:
+            return None
+
+
+def wrap_key(
+    master: bytes, secret: WrappingSecret, repository_id: str, label: str = "", effort: Effort | None = None
+) -> tuple[str, bytes]:
+    """Id and bytes of a new key object, which lets `secret` open the repository."""
+    effort = effort or Effort()
+    kdf: dict[str, Any] = {"algorithm": _KEY_FILE, "salt": secrets.token_hex(SALT_SIZE)}
+    if isinstance(secret, Passphrase):
+        kdf |= {
+            "algorithm": _PASSPHRASE,
+            "memory_kib": effort.memory_kib,
+            "passes": effort.passes,
+            "lanes": effort.lanes,
+        }
+    document: dict[str, Any] = {
+        "schema": SCHEMA,
+        "repository": repository_id,
+        "id": secrets.token_hex(ID_SIZE),
+        "label": label,
+        "created": datetime.now(UTC).isoformat(timespec="seconds"),
+        "kdf": kdf,
+    }
+    wrapped = AESGCM(_wrapping_key(secret, kdf)).encrypt(_ONLY, master, _bound(document))
+    return document["id"], seal({**document, "wrapped": wrapped.hex()})
+
+
+def decode_key(data: bytes, name: str) -> StoredKey:
+    """Parse the key object `name`.
+
+    :raises KeyDamagedError: it is not a key object, whatever the bytes.
+    """
+    try:
+        document = parse_object(data)
+        fields = Fields(document)
+        schema = fields.text("schema")
+        if schema != SCHEMA:
+            raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
+        check_seal(document, data)
+        fields.hex("wrapped", KEY_SIZE + TAG_SIZE)
+        created = datetime.fromisoformat(fields.text("created"))
+        if created.tzinfo is None:
+            raise ValueError("its time has no zone")
+        key = StoredKey(
+            id=fields.hex("id", ID_SIZE).hex(),
+            kind=_kind(name, fields.fields("kdf")),
+            label=fields.text("label")[:LONGEST_LABEL],
+            created=created.astimezone(UTC),
+            repository_id=fields.text("repository"),
+            document=document,
+        )
+        if key.id != name.rpartition("/")[2]:
+            raise ValueError(f"it is that of {key.id}")
+        return key
+    except (ValueError, OverflowError) as error:
+        raise KeyDamagedError(name=name, what=str(error)) from error
+
+
+def _kind(name: str, kdf: Fields) -> str:
+    """The kind of secret that these parameters are for."""
+    kdf.hex("salt", SALT_SIZE)
+    algorithm = kdf.text("algorithm")
+    if algorithm == _KEY_FILE:
+        return KeyFile.kind
+    if algorithm != _PASSPHRASE:
+        known = f"{_PASSPHRASE} and {_KEY_FILE}"
+        raise UnsupportedFormatError(name=name, found=algorithm[:80], supported=known)
+    lanes = kdf.number("lanes", below=_MOST_LANES + 1)
+    passes = kdf.number("passes", below=_MOST_PASSES + 1)
+    if not passes or not lanes or kdf.number("memory_kib", below=_MOST_MEMORY + 1) < 8 * lanes:
+        raise ValueError("its passphrase hashing parameters are invalid")
+    return Passphrase.kind
+
+
+def _wrapping_key(secret: WrappingSecret, kdf: dict[str, Any]) -> bytes:
+    salt = bytes.fromhex(kdf["salt"])
+    if isinstance(secret, KeyFile):
+        return derive_key(secret.data, salt, "key-file")
+    return hash_secret_raw(  # a thread for each lane; cryptography's has one for all
+        secret.data,
+        salt,
+        time_cost=kdf["passes"],
+        memory_cost=kdf["memory_kib"],
+        parallelism=kdf["lanes"],
+        hash_len=KEY_SIZE,
+        type=Type.ID,
+    )
+
+
+def _bound(document: dict[str, Any]) -> bytes:
+    """The key object without the wrapped key. Any change to it is detected."""
+    return canonical({k: v for k, v in document.items() if k not in ("wrapped", "checksum")})

@@ -1,0 +1,135 @@
+"""The config object: what a repository is and how it cuts and names chunks.
+
+Without a key, only the id of an encrypted repository is readable. Its chunking and naming parameters would
+let others test whether it holds known pages.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from cw_snapshot.storage.documents import Fields, canonical, check_seal, parse_object, seal
+from cw_snapshot.storage.encryption.cipher import KEY_SIZE, Sealer
+from cw_snapshot.storage.errors import ConfigDamagedError, UnsupportedFormatError
+from cw_snapshot.storage.format.chunker import ChunkerParams
+
+FORMAT = "cw-snapshot-repository"
+VERSION = 1
+ENCRYPTED_VERSION = 2
+CHUNKER = "page-cuts/1"
+HASH = "blake3-keyed"
+ENCRYPTION = "aes-256-gcm/1"
+
+ID_SIZE = 16
+_KIND = "config"
+
+Unlock = Callable[[str], bytes]
+"""Returns the master key of the repository with this id, or raises."""
+
+
+@dataclass(frozen=True)
+class RepositoryConfig:
+    """Immutable after init, except for the store's probed capabilities."""
+
+    repository_id: str
+    """32 hexadecimal digits; manifests, indexes and commits carry it."""
+    chunker: ChunkerParams
+    key: bytes = field(repr=False)
+    """32 bytes that key the chunk ids."""
+    conditional_writes: bool
+    """Whether the store honours put_if_absent; some servers always report success."""
+    master: bytes | None = field(default=None, repr=False)
+    """Key of everything in an encrypted repository, else None. Never in the config object."""
+
+
+def new_config(
+    chunker: ChunkerParams | None = None, *, conditional_writes: bool, encrypt: bool = False
+) -> RepositoryConfig:
+    """The config of a new repository, with a random id, keys and (unless `chunker` is given) seed."""
+    return RepositoryConfig(
+        repository_id=secrets.token_hex(ID_SIZE),
+        chunker=chunker or ChunkerParams(seed=secrets.randbits(64)),
+        key=secrets.token_bytes(KEY_SIZE),
+        conditional_writes=conditional_writes,
+        master=secrets.token_bytes(KEY_SIZE) if encrypt else None,
+    )
+
+
+def encode_config(config: RepositoryConfig) -> bytes:
+    outside = {"format": FORMAT, "id": config.repository_id}
+    inside: dict[str, Any] = {
+        "chunker": {
+            "algorithm": CHUNKER,
+            "average": config.chunker.average,
+            "maximum": config.chunker.maximum,
+            "seed": f"{config.chunker.seed:016x}",
+        },
+        "hash": {"algorithm": HASH, "key": config.key.hex()},
+        "capabilities": {"conditional_writes": config.conditional_writes},
+    }
+    if config.master is None:
+        return seal({**outside, "version": VERSION, **inside})
+    sealed = bytes(Sealer(config.repository_id, config.master).seal(canonical(inside), _KIND))
+    encryption = {"algorithm": ENCRYPTION, "sealed": sealed.hex()}
+    return seal({**outside, "version": ENCRYPTED_VERSION, "encryption": encryption})
+
+
+def decode_config(data: bytes, name: str, unlock: Unlock) -> RepositoryConfig:
+    """Parse the config object `name`.
+
+    :param unlock: asked for the master key if the repository is encrypted.
+    :raises UnsupportedFormatError: a newer version, or another algorithm, wrote it.
+    :raises ConfigDamagedError: anything else that is not a config.
+    """
+    try:
+        document = parse_object(data)
+        fields = Fields(document)
+        if fields.text("format") != FORMAT:
+            raise ValueError("it is not the config of a repository")
+        version = fields.number("version")
+        if version not in (VERSION, ENCRYPTED_VERSION):
+            supported = f"versions {VERSION} and {ENCRYPTED_VERSION}"
+            raise UnsupportedFormatError(name=name, found=f"version {version}", supported=supported)
+        check_seal(document, data)
+        repository_id = fields.hex("id", ID_SIZE).hex()
+        master = None
+        if version == ENCRYPTED_VERSION:
+            encryption = fields.fields("encryption")
+            _require(name, f"encryption {encryption.text('algorithm')[:40]}", f"encryption {ENCRYPTION}")
+            master = unlock(repository_id)
+            document = _open(encryption.text("sealed"), Sealer(repository_id, master))
+        return _config(name, document, repository_id, master)
+    except ValueError as error:
+        raise ConfigDamagedError(name=name, what=str(error)) from error
+
+
+def _open(sealed: str, sealer: Sealer) -> dict[str, Any]:
+    return parse_object(bytes(sealer.open(bytes.fromhex(sealed), _KIND)))
+
+
+def _config(
+    name: str, inside: Mapping[str, Any], repository_id: str, master: bytes | None
+) -> RepositoryConfig:
+    fields = Fields(inside)
+    chunker, hashing = fields.fields("chunker"), fields.fields("hash")
+    _require(name, f"chunker {chunker.text('algorithm')[:40]}", f"chunker {CHUNKER}")
+    _require(name, f"hash {hashing.text('algorithm')[:40]}", f"hash {HASH}")
+    return RepositoryConfig(
+        repository_id=repository_id,
+        chunker=ChunkerParams(
+            average=chunker.number("average"),
+            maximum=chunker.number("maximum"),
+            seed=int.from_bytes(chunker.hex("seed", 8), "big"),
+        ),
+        key=hashing.hex("key", KEY_SIZE),
+        conditional_writes=fields.fields("capabilities").flag("conditional_writes"),
+        master=master,
+    )
+
+
+def _require(name: str, found: str, supported: str) -> None:
+    if found != supported:
+        raise UnsupportedFormatError(name=name, found=found, supported=supported)

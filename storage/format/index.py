@@ -1,0 +1,310 @@
+"""Where chunks are: the index object of one take on one node, and all of them in memory.
+
+    header  magic, version, number of packs, number of entries, repository id
+    packs   one record per pack: digest, size of the object, number of entries; of an encrypted one its salt
+    entries the footers of these packs, one after the other
+
+An index object is only a copy of pack footers: it can be lost and rebuilt.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+import struct
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot.storage.encryption.cipher import SALT_SIZE, Sealer
+from cw_snapshot.storage.errors import ForeignObjectError, IndexDamagedError, UnsupportedFormatError
+from cw_snapshot.storage.format.chunk_ids import Ids
+from cw_snapshot.storage.format.packs import (
+    ENTRY,
+    ENTRY_SIZE,
+    HEADER_SIZE,
+    MAX_PACK_SIZE,
+    TRAILER_SIZE,
+    Entries,
+    Footer,
+)
+from cw_snapshot.storage.pages import Bytes
+
+VERSION = 1
+ENCRYPTED_VERSION = 2
+MAX_INDEX_SIZE = 4 << 30
+"""Largest index object that a reader accepts, in bytes: 75 million chunks."""
+
+_MAGIC = b"CWSNINDX"
+_HEADER = struct.Struct("<8sIIQ16s")
+_PACK = np.dtype([("digest", "u1", (32,)), ("size", "<u8"), ("count", "<u4"), ("mark", "<u4")])
+_ENCRYPTED_PACK = np.dtype([*_PACK.descr, ("salt", "u1", (SALT_SIZE,))])
+
+_KIND = "index"
+_INTERIM = 0xFFFF_FFFF
+"""The mark of a pack whose writer had not finished."""
+
+_Word = TypeVar("_Word", np.uint64, np.uint32, np.uint8)
+
+# Real hashes never give more distinct ids than this with the same first word.
+_MAX_TWINS = 256
+
+
+@dataclass(frozen=True)
+class IndexedPack:
+    """One pack and the chunks in it."""
+
+    digest: str
+    size: int
+    """Bytes of the whole object."""
+    entries: Entries
+    salt: bytes
+    """Empty unless the pack is encrypted."""
+    interim: bool = False
+    """Indexed before its writer finished. The writer may run for hours more."""
+
+
+def encode_index(packs: Sequence[IndexedPack], sealer: Sealer, *, unique: bool = False) -> Bytes:
+    """The bytes of an index object over `packs`.
+
+    Without encryption, the same packs in any order give the same bytes.
+
+    :param unique: add random bytes, so that the result is never the same.
+    """
+    packs = sorted(packs, key=lambda pack: pack.digest)
+    version, record = _form(sealer)
+    table = np.zeros(len(packs), dtype=record)
+    for row, pack in zip(table, packs, strict=True):
+        row["digest"] = np.frombuffer(bytes.fromhex(pack.digest), dtype=np.uint8)
+        row["size"] = pack.size
+        row["count"] = len(pack.entries)
+        row["mark"] = _INTERIM if pack.interim else 0
+        if sealer.encrypts:
+            row["salt"] = np.frombuffer(pack.salt, dtype=np.uint8)
+    if unique:
+        table["mark"][:1] = secrets.randbelow(_INTERIM)
+    total = int(table["count"].sum(dtype=np.uint64))
+    header = _HEADER.pack(_MAGIC, version, len(packs), total, bytes.fromhex(sealer.repository_id))
+    data = b"".join([header, table.tobytes(), *(pack.entries.tobytes() for pack in packs)])
+    return sealer.seal(data, _KIND)
+
+
+def decode_index(data: Bytes, name: str, sealer: Sealer) -> list[IndexedPack]:
+    """Parse the index object `name`. The entries are views of `data`, or of what it was decrypted to.
+
+    :raises IndexDamagedError: it is not an index, whatever the bytes.
+    :raises ForeignObjectError: it was written for another repository.
+    """
+    try:
+        data = sealer.open(data, _KIND)
+    except ValueError as error:
+        raise IndexDamagedError(name=name, what=str(error)) from error
+    if len(data) < _HEADER.size:
+        raise IndexDamagedError(name=name, what="it is too short")
+    magic, version, pack_count, total, owner = _HEADER.unpack_from(data)
+    if magic != _MAGIC:
+        raise IndexDamagedError(name=name, what="it does not begin like an index")
+    supported, record = _form(sealer)
+    if version != supported:
+        raise UnsupportedFormatError(name=name, found=f"version {version}", supported=f"version {supported}")
+    if owner.hex() != sealer.repository_id:
+        raise ForeignObjectError(name=name, found=owner.hex(), expected=sealer.repository_id)
+    entries_at = _HEADER.size + pack_count * record.itemsize
+    if len(data) != entries_at + total * ENTRY_SIZE:
+        raise IndexDamagedError(name=name, what="its size does not match its header")
+    table = np.frombuffer(data, dtype=record, count=pack_count, offset=_HEADER.size)
+    if int(table["count"].sum(dtype=np.uint64)) != total:
+        raise IndexDamagedError(name=name, what="its packs do not add up to its entries")
+    entries = np.frombuffer(data, dtype=ENTRY, count=total, offset=entries_at)
+    packs, begin = [], 0
+    for row in table:
+        size, count = int(row["size"]), int(row["count"])
+        part = entries[begin : begin + count]
+        if not HEADER_SIZE + TRAILER_SIZE <= size <= MAX_PACK_SIZE:
+            raise IndexDamagedError(name=name, what="a pack has an invalid size")
+        salt = row["salt"].tobytes() if sealer.encrypts else b""
+        Footer(part, salt).check(size, name, IndexDamagedError)
+        packs.append(
+            IndexedPack(row["digest"].tobytes().hex(), size, part, salt, int(row["mark"]) == _INTERIM)
+        )
+        begin += count
+    return packs
+
+
+def _form(sealer: Sealer) -> tuple[int, np.dtype[np.void]]:
+    """Version, and the record of a pack."""
+    return (ENCRYPTED_VERSION, _ENCRYPTED_PACK) if sealer.encrypts else (VERSION, _PACK)
+
+
+@dataclass(frozen=True)
+class Locations:
+    """Where chunks are stored; arrays of equal length, one row per chunk asked for."""
+
+    pack: NDArray[np.uint32]
+    """Row in `ChunkIndex.packs`."""
+    offset: NDArray[np.uint32]
+    stored: NDArray[np.uint32]
+    raw: NDArray[np.uint32]
+    """Sizes and offset in bytes."""
+    codec: NDArray[np.uint8]
+
+
+class ChunkIndex:
+    """All chunks of a repository, sorted by id: 49 bytes per chunk. Immutable, so thread-safe.
+
+    There are three classes of packs. *Sound* packs exist. *Condemned* packs exist until a prune deletes them:
+    their chunks are readable, but a take stores them again. *Lost* packs are missing.
+    """
+
+    def __init__(
+        self,
+        packs: Iterable[IndexedPack],
+        lost: Collection[str] = (),
+        condemned: Collection[str] = (),
+        loaded: float = -math.inf,
+        *,
+        complete: bool = False,
+    ) -> None:
+        """Build from `packs`; `lost` and `condemned` hold the digests of those that are not sound.
+
+        :param loaded: when loading began, by `trash.boot_clock`; if not given, long ago.
+        :param complete: there are no other packs, so a chunk missing here does not exist.
+        :raises IndexDamagedError: the ids can't be hashes.
+        """
+        # Sound packs come first, and the sort is stable: of several copies of a chunk the most
+        # reliable one is found first.
+        ordered = sorted(packs, key=lambda pack: (pack.digest in lost, pack.digest in condemned))
+        self.packs: tuple[str, ...] = tuple(pack.digest for pack in ordered)
+        self.pack_sizes: tuple[int, ...] = tuple(pack.size for pack in ordered)
+        self.pack_salts: tuple[bytes, ...] = tuple(pack.salt for pack in ordered)
+        self.interim_packs = frozenset(pack.digest for pack in ordered if pack.interim)
+        self.loaded = loaded
+        self.complete = complete
+        self._first_lost = sum(digest not in lost for digest in self.packs)
+        self._first_unsound = sum(digest not in lost and digest not in condemned for digest in self.packs)
+
+        counts = np.array([len(pack.entries) for pack in ordered], dtype=np.int64)
+        words = [pack.entries["id"] for pack in ordered]
+        head = _joined([part[:, 0] for part in words], np.uint64)
+        order = np.argsort(head, kind="stable")
+        self._head = head[order]
+        self._tail = np.empty((len(order), 3), dtype=np.uint64)
+        for column in range(3):
+            self._tail[:, column] = _joined([part[:, column + 1] for part in words], np.uint64)[order]
+        _check_spread(self._head, self._tail)
+        self._pack = np.repeat(np.arange(len(ordered), dtype=np.uint32), counts)[order]
+        self._offset = _joined([pack.entries["offset"] for pack in ordered], np.uint32)[order]
+        self._stored = _joined([pack.entries["stored"] for pack in ordered], np.uint32)[order]
+        self._raw = _joined([pack.entries["raw"] for pack in ordered], np.uint32)[order]
+        self._codec = _joined([pack.entries["codec"] for pack in ordered], np.uint8)[order]
+
+    @property
+    def sound_packs(self) -> tuple[str, ...]:
+        """Digests of the packs on which a new snapshot may rely."""
+        return self.packs[: self._first_unsound]
+
+    def __len__(self) -> int:
+        """Number of stored chunks, copies included."""
+        return len(self._head)
+
+    def find(self, ids: Ids) -> NDArray[np.int64]:
+        """The row of each id in this index, or -1."""
+        found = np.full(len(ids), -1, dtype=np.int64)
+        if not len(self._head):
+            return found
+        head, tail = np.ascontiguousarray(ids[:, 0]), ids[:, 1:]
+        asking = np.argsort(head)  # in the table's order memory is read from front to back
+        at = np.empty(len(ids), dtype=np.int64)
+        at[asking] = np.searchsorted(self._head, head[asking])
+        while len(asking):  # again only for ids whose first word is also that of another
+            asking = asking[at[asking] < len(self._head)]
+            asking = asking[self._head[at[asking]] == head[asking]]
+            same = (self._tail[at[asking]] == tail[asking]).all(axis=1)
+            found[asking[same]] = at[asking[same]]
+            asking = asking[~same]
+            at[asking] += 1
+        return found
+
+    def copies(self, chunk: Ids) -> NDArray[np.int64]:
+        """All rows of one chunk, the most reliable first."""
+        (first,) = self.find(chunk)
+        last = first + 1
+        while last < len(self) and self._head[last] == self._head[first]:
+            last += 1
+        rows = np.arange(first, last)
+        same: NDArray[np.bool_] = (self._tail[first:last] == chunk[:, 1:]).all(axis=1)
+        return rows[same]
+
+    def contains(self, ids: Ids) -> NDArray[np.bool_]:
+        """Which of `ids` are stored in sound packs: a new snapshot may rely on them."""
+        rows = self.find(ids)
+        present = rows >= 0
+        if self._first_unsound < len(self.packs):
+            present[present] = self._pack[rows[present]] < self._first_unsound
+        return present
+
+    def locations(self, rows: NDArray[np.int64]) -> Locations:
+        """What `find` found; no row may be -1."""
+        return Locations(
+            pack=self._pack[rows],
+            offset=self._offset[rows],
+            stored=self._stored[rows],
+            raw=self._raw[rows],
+            codec=self._codec[rows],
+        )
+
+    def ids(self, rows: NDArray[np.int64]) -> Ids:
+        """The ids of the chunks in these rows."""
+        return np.column_stack([self._head[rows], self._tail[rows]])
+
+    def indexed(self, packs: Sequence[int]) -> list[IndexedPack]:
+        """Some rows of `packs`, as they were given."""
+        rows = np.flatnonzero(np.isin(self._pack, packs))
+        rows = rows[np.lexsort((self._offset[rows], self._pack[rows]))]
+        entries, at = np.zeros(len(rows), ENTRY), self.locations(rows)
+        entries["id"] = self.ids(rows)
+        for column in ("offset", "stored", "raw", "codec"):
+            entries[column] = getattr(at, column)
+        bounds = np.searchsorted(at.pack, packs, "left"), np.searchsorted(at.pack, packs, "right")
+        return [
+            IndexedPack(self.packs[pack], self.pack_sizes[pack], entries[begin:end], self.pack_salts[pack])
+            for pack, begin, end in zip(packs, *bounds, strict=True)
+        ]
+
+    def raw_bytes(self, chosen: NDArray[np.bool_]) -> int:
+        """Bytes of the chunks for which `chosen`, one flag per row, is true."""
+        return int(self._raw[chosen].sum(dtype=np.uint64))
+
+    def pack_bytes(self, chosen: NDArray[np.bool_] | None = None) -> NDArray[np.int64]:
+        """Bytes that each pack stores for the chosen rows, or for all."""
+        pack, stored = self._pack, self._stored
+        if chosen is not None:
+            pack, stored = pack[chosen], stored[chosen]
+        return np.bincount(pack, weights=stored, minlength=len(self.packs)).astype(np.int64)
+
+    def is_lost(self, pack: int) -> bool:
+        """Whether row `pack` of `packs` was given as lost."""
+        return pack >= self._first_lost
+
+    def is_sound(self, pack: int) -> bool:
+        """Whether row `pack` of `packs` is neither condemned nor lost."""
+        return pack < self._first_unsound
+
+
+def _joined(parts: Sequence[NDArray[Any]], dtype: type[_Word]) -> NDArray[_Word]:
+    """The parts as one array of `dtype`."""
+    joined = np.empty(sum(map(len, parts)), dtype=dtype)
+    if parts:
+        np.concatenate(parts, out=joined, casting="same_kind")
+    return joined
+
+
+def _check_spread(head: NDArray[np.uint64], tail: NDArray[np.uint64]) -> None:
+    """Copies of one chunk are not collisions: hundreds of jobs whose first takes run at once each store their
+    common chunks."""
+    same = np.flatnonzero(head[1:] == head[:-1])
+    if int((tail[same] != tail[same + 1]).any(axis=1).sum()) > _MAX_TWINS:
+        raise IndexDamagedError(name="of the repository", what="it holds ids that can't be hashes")

@@ -1,0 +1,92 @@
+"""Merging small index objects, and rewriting those that name deleted packs.
+
+Every reader reads every index object. A merge deletes one only after writing all its content to another, so
+each pack is always in at least one. Readers list again if one vanishes. Each new object has a unique name,
+even for identical content: otherwise two merges could each delete what the other relies on.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.catalog.trash import may_delete
+from cw_snapshot.storage.errors import ObjectMissingError, StoreNotPermittedError
+from cw_snapshot.storage.format.index import IndexedPack, encode_index
+
+SMALL = 4 << 20
+"""Size in bytes of an index object that is small enough to merge."""
+MOST_SMALL = 16
+"""Up to this many small ones are left alone."""
+MOST_ENTRIES = 500_000
+"""Chunks in one merged index object: 28 MB."""
+
+
+@dataclass(frozen=True)
+class MergeResult:
+    written: int = 0
+    removed: int = 0
+
+
+def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
+    """Rewrite index objects where it pays off; the packs in `gone` are left out.
+
+    :param gone: digests of packs that no longer exist and that nothing needs.
+    """
+    small = sum(found.size < SMALL for found in repository.backend.list(layout.INDEXES))
+    if (small <= MOST_SMALL and not gone) or not may_delete(repository.backend):
+        return MergeResult()
+    content: dict[str, list[str]] = {}
+    sizes: dict[str, int] = {}
+    for found in repository.backend.list(layout.INDEXES):
+        digest = layout.digest_of(found.name)
+        if digest is not None:
+            with suppress(ObjectMissingError):  # another prune was faster
+                content[digest] = [pack.digest for pack in repository.read_index(digest)]
+                sizes[digest] = found.size
+    times = Counter(pack for packs in content.values() for pack in packs)
+    rewritten = [
+        digest
+        for digest, packs in content.items()
+        if (small > MOST_SMALL and sizes[digest] < SMALL)
+        or any(pack in gone or times[pack] > 1 for pack in packs)
+    ]
+    written = _write(repository, rewritten, gone)
+    removed = 0
+    for digest in rewritten:  # only now: what replaces them is durable
+        with suppress(StoreNotPermittedError):  # it is retained, and harmless
+            repository.backend.delete(layout.index_name(digest))
+            removed += 1
+    return MergeResult(written, removed)
+
+
+def _write(repository: Repository, digests: list[str], gone: Collection[str]) -> int:
+    """Rewrite these index objects into new ones, each pack once. Returns how many."""
+    seen = set(gone)
+    packs: list[IndexedPack] = []
+    written = 0
+
+    def flush() -> None:
+        nonlocal written
+        if packs:
+            data = encode_index(packs, repository.sealer, unique=True)
+            repository.backend.put(layout.index_name(layout.content_digest(data)), data)
+            written += 1
+            packs.clear()
+
+    for digest in digests:
+        found: list[IndexedPack] = []
+        with suppress(ObjectMissingError):  # another prune was faster
+            found = repository.read_index(digest)
+        for pack in found:
+            if pack.digest not in seen:
+                seen.add(pack.digest)
+                packs.append(pack)
+        if sum(len(pack.entries) for pack in packs) >= MOST_ENTRIES:
+            flush()
+    flush()
+    return written

@@ -1,0 +1,56 @@
+"""Rebuilding the index from the packs' own footers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog.footers import read_footers
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import IntegrityError, UnsupportedFormatError
+from cw_snapshot.storage.format.index import encode_index
+
+
+@dataclass(frozen=True)
+class RebuildResult:
+    index: str | None
+    """Digest of the new index object, or None if none was needed."""
+    packs: int
+    """Packs in it."""
+    removed: tuple[str, ...]
+    """Digests of index objects that were damaged and are deleted now."""
+    problems: tuple[IntegrityError, ...]
+    """Packs whose footers can't be read; their chunks are in no index."""
+
+
+def rebuild_index(repository: Repository) -> RebuildResult:
+    """Index every pack that no sound index object names, then delete the damaged index objects.
+
+    Sound index objects stay. May be interrupted and repeated, and may run beside a take: at worst
+    a pack is indexed twice.
+
+    :raises UnsupportedFormatError: a newer version has written one, which this version can't rebuild.
+    """
+    indexed: dict[str, int] = {}
+    damaged = []
+    for digest in repository.list_indexes():
+        try:
+            indexed.update((pack.digest, pack.size) for pack in repository.read_index(digest))
+        except UnsupportedFormatError:
+            raise
+        except IntegrityError:
+            damaged.append(digest)
+
+    packs = repository.list_packs().items()
+    unindexed = {digest: size for digest, size in packs if indexed.get(digest) != size}
+    found, problems = read_footers(repository.backend, repository.sealer, unindexed)
+    index = None
+    if found:
+        data = encode_index(found, repository.sealer)
+        index = layout.content_digest(data)
+        repository.backend.put(layout.index_name(index), data)
+    # The same packs give the same object: a damaged one may just have been replaced by a sound one.
+    removed = tuple(digest for digest in damaged if digest != index)
+    for digest in removed:  # only now: the new one is durable
+        repository.backend.delete(layout.index_name(digest))
+    return RebuildResult(index=index, packs=len(found), removed=removed, problems=tuple(problems))

@@ -1,0 +1,105 @@
+"""Copying what is needed out of packs that are mostly garbage."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import IntegrityError
+from cw_snapshot.storage.format.codec import Compressor
+from cw_snapshot.storage.format.index import ChunkIndex, encode_index
+from cw_snapshot.storage.format.packs import Frame, pack_capacity
+from cw_snapshot.storage.maintenance.usage import Flags
+from cw_snapshot.storage.pipeline import Monitor, Pool, run_crew
+from cw_snapshot.storage.read.fetch import Fetcher
+from cw_snapshot.storage.read.read_plan import Read, ReadLimits, chunk_table, plan_reads
+from cw_snapshot.storage.write.pack_uploader import LanePacks
+from cw_snapshot.storage.write.writer import WriterSizes
+
+
+@dataclass(frozen=True)
+class Repacked:
+    """What was copied."""
+
+    packs: frozenset[str]
+    """Digests of the packs whose needed, intact chunks all have a new durable, indexed copy."""
+    stored_bytes: int
+    """Bytes of the new packs."""
+    problems: tuple[IntegrityError, ...]
+    """Damaged chunks, which were not copied, and packs that are gone."""
+
+
+def repack(
+    repository: Repository,
+    index: ChunkIndex,
+    needed: Flags,
+    packs: Sequence[str],
+    *,
+    threads: int,
+    sizes: WriterSizes | None = None,
+) -> Repacked:
+    """Copy the `needed` chunks of `packs`, in their order, into new packs, and index these.
+
+    Every chunk is verified on its way.
+    """
+    if not packs:
+        return Repacked(frozenset(), 0, ())
+    sizes = sizes or WriterSizes()
+    rows = np.flatnonzero(needed)
+    wanted = np.isin(np.array(index.packs), np.array(packs))
+    rows = rows[wanted[index.locations(rows).pack]]
+    table = chunk_table(index.ids(rows), np.arange(len(rows)), rows, index)
+    reads: dict[int, list[Read]] = {}
+    for read in plan_reads(table, ReadLimits()):
+        reads.setdefault(read.pack, []).append(read)
+
+    monitor = Monitor()
+    backend = repository.backend.abandoned_when(monitor.failed)
+    longest = int(table.raw.max(initial=0))  # not the chunker's: another client may have made longer ones
+    capacity = pack_capacity(sizes.pack_target, longest, sizes.pack_entries)
+    lanes = LanePacks(
+        monitor,
+        backend,
+        Pool(monitor, lambda: np.empty(capacity, np.uint8), threads + sizes.uploaders),
+        repository.sealer,
+        target=sizes.pack_target,
+        max_entries=sizes.pack_entries,
+        uploaders=sizes.uploaders,
+    )
+    copied: list[str] = []
+    problems: list[IntegrityError] = []
+
+    def worker() -> Callable[[int], None]:
+        fetcher = Fetcher(backend, index, table, repository.config.key, repository.sealer)
+        compressor = Compressor()
+
+        def copy(pack: int) -> None:
+            try:
+                for read in reads[pack]:
+                    frames = []
+                    for row, chunk in fetcher.chunks(read, problems.append):
+                        codec, data = compressor.compress(memoryview(bytearray(chunk)))
+                        frames.append(Frame(table.ids[row].tobytes(), codec, len(chunk), data))
+                    lanes.append(threading.current_thread().name, frames)
+            except IntegrityError as error:
+                problems.append(error)
+            else:
+                copied.append(index.packs[pack])
+
+        return copy
+
+    try:
+        run_crew(monitor, list(reads), worker, name="cw-repack", threads=threads)
+        made = lanes.finish()
+    finally:
+        monitor.fail(RuntimeError("the copying is over"), reported=True)  # ends the uploaders if they run
+        lanes.join()
+    if made:
+        data = encode_index(made, repository.sealer)
+        repository.backend.put(layout.index_name(layout.content_digest(data)), data)
+    return Repacked(frozenset(copied), sum(pack.size for pack in made), tuple(problems))

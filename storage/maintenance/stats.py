@@ -1,0 +1,95 @@
+"""What a repository holds, and where the space that it saves comes from."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import IntegrityError
+from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.storage.maintenance.usage import Flags, SnapshotUsage, survey
+
+
+@dataclass(frozen=True)
+class Usage:
+    """Sizes of some snapshots, in bytes. Each one is a part of the one before."""
+
+    snapshots: int = 0
+    raw_bytes: int = 0
+    """All pages that the jobs had."""
+    data_bytes: int = 0
+    """Those that are not all zero."""
+    snapshot_bytes: int = 0
+    """Those that are unique within their snapshot: ranks and nodes have much in common."""
+    unique_bytes: int = 0
+    """Those that are unique across all of these snapshots."""
+    stored_bytes: int = 0
+    """The same, as they are stored: compressed."""
+
+
+@dataclass(frozen=True)
+class RepositoryStats:
+    total: Usage
+    jobs: dict[str, Usage]
+    """Data shared by several jobs counts for each."""
+    object_bytes: int
+    """Everything in the store."""
+    garbage_bytes: int
+    """Chunks that no snapshot needs, as they are stored. Takes that still run have some."""
+    problems: tuple[IntegrityError, ...] = field(default=())
+    """What could not be read, and is not in the numbers."""
+
+
+def measure(repository: Repository, *, threads: int) -> RepositoryStats:
+    """Read all manifests and add up."""
+    refs = repository.list_snapshots()  # before the index, which has all that they need
+    problems: list[IntegrityError] = []
+    index = repository.load_index(problems.append)
+    jobs: dict[str, Usage] = {}
+    needed: dict[str, Flags] = {}
+
+    def add(ref: SnapshotRef, usage: SnapshotUsage | IntegrityError) -> None:
+        if isinstance(usage, IntegrityError):
+            problems.append(usage)
+            return
+        problems.extend(usage.problems)
+        before = jobs.get(ref.job, Usage())
+        jobs[ref.job] = replace(
+            before,
+            snapshots=before.snapshots + 1,
+            raw_bytes=before.raw_bytes + usage.raw_bytes,
+            data_bytes=before.data_bytes + usage.raw_bytes - usage.zero_bytes,
+            snapshot_bytes=before.snapshot_bytes + index.raw_bytes(usage.chunks),
+        )
+        needed[ref.job] = needed[ref.job] | usage.chunks if ref.job in needed else usage.chunks
+
+    survey(repository, refs, index, add, threads=threads)
+    everything = np.zeros(len(index), dtype=np.bool_)
+    for job, chunks in needed.items():
+        everything |= chunks
+        jobs[job] = replace(
+            jobs[job], unique_bytes=index.raw_bytes(chunks), stored_bytes=int(index.pack_bytes(chunks).sum())
+        )
+    unneeded = dict(zip(index.packs, index.pack_bytes(~everything).tolist(), strict=True))
+    total = garbage = 0
+    for found in repository.backend.list(""):
+        total += found.size
+        if found.name.startswith(layout.PACKS):
+            garbage += unneeded.get(layout.digest_of(found.name) or "", found.size)
+    return RepositoryStats(
+        total=Usage(
+            snapshots=sum(usage.snapshots for usage in jobs.values()),
+            raw_bytes=sum(usage.raw_bytes for usage in jobs.values()),
+            data_bytes=sum(usage.data_bytes for usage in jobs.values()),
+            snapshot_bytes=sum(usage.snapshot_bytes for usage in jobs.values()),
+            unique_bytes=index.raw_bytes(everything),
+            stored_bytes=int(index.pack_bytes(everything).sum()),
+        ),
+        jobs=dict(sorted(jobs.items())),
+        object_bytes=total,
+        garbage_bytes=garbage,
+        problems=tuple(problems),
+    )

@@ -1,0 +1,111 @@
+"""What snapshots need: the chunks in the index that their manifests name.
+
+Chunks are flags over the rows of a `ChunkIndex`, one byte each. If a chunk has several copies, only the most
+reliable one counts as needed.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import ChunkMissingError, IntegrityError, SnapshotNotFoundError
+from cw_snapshot.storage.format.chunk_ids import id_hex
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.format.manifest import ZERO, Manifest
+from cw_snapshot.storage.pages import PAGE_SIZE
+from cw_snapshot.storage.pipeline import Monitor, run_crew
+from cw_snapshot.storage.read.reader import load_manifest
+
+Flags = NDArray[np.bool_]
+
+
+@dataclass(frozen=True)
+class SnapshotUsage:
+    """What one snapshot needs, and what it is made of."""
+
+    commit: Commit
+    chunks: Flags
+    """One flag for each row of the index."""
+    raw_bytes: int
+    """All pages that the job had, ZERO ones included."""
+    zero_bytes: int
+    problems: tuple[IntegrityError, ...]
+    """Its damaged or missing parts, which the numbers exclude."""
+
+
+def survey(
+    repository: Repository,
+    refs: Sequence[SnapshotRef],
+    index: ChunkIndex,
+    each: Callable[[SnapshotRef, SnapshotUsage | IntegrityError], None],
+    *,
+    threads: int,
+) -> None:
+    """Call `each` with what every snapshot needs, or with the error of its commit, one at a time.
+
+    A snapshot that is deleted meanwhile is left out.
+    """
+    lock = threading.Lock()
+
+    def look(ref: SnapshotRef) -> None:
+        found: SnapshotUsage | IntegrityError
+        try:
+            found = _usage(repository, repository.read_commit(ref), index)
+        except SnapshotNotFoundError:
+            return
+        except IntegrityError as error:
+            found = error
+        damaged = isinstance(found, IntegrityError) or found.problems
+        if damaged and repository.backend.head(ref.name) is None:
+            return
+        with lock:
+            each(ref, found)
+
+    run_crew(Monitor(), refs, lambda: look, name="cw-survey", threads=threads)
+
+
+def _usage(repository: Repository, commit: Commit, index: ChunkIndex) -> SnapshotUsage:
+    chunks = np.zeros(len(index), dtype=np.bool_)
+    problems: list[IntegrityError] = []
+    pages = zero = 0
+    for node in commit.nodes:
+        try:
+            manifest = load_manifest(repository, node.ref)
+        except IntegrityError as error:
+            problems.append(error)
+            continue
+        rows = index.find(manifest.chunks)
+        chunks[rows[rows >= 0]] = True
+        missing = manifest.chunks[rows < 0]
+        if len(missing):
+            name = layout.manifest_name(node.digest)
+            problems.append(
+                ChunkMissingError(
+                    name=name, count=len(missing), chunk=id_hex(missing[0]), nowhere=index.complete
+                )
+            )
+        counts = _page_counts(manifest)
+        pages, zero = pages + counts[0], zero + counts[1]
+    problems += [
+        repository.explain_lost(index.packs[pack], index.pack_sizes[pack])
+        for pack in np.flatnonzero(index.pack_bytes(chunks)).tolist()
+        if index.is_lost(pack)
+    ]
+    return SnapshotUsage(commit, chunks, pages * PAGE_SIZE, zero * PAGE_SIZE, tuple(problems))
+
+
+def _page_counts(manifest: Manifest) -> tuple[int, int]:
+    """All pages of a manifest, and those that are ZERO."""
+    pages = zero = 0
+    for stream in manifest.streams.values():
+        pages += int(stream.extents["pages"].sum(dtype=np.uint64))
+        zero += int(stream.extents["pages"][stream.extents["chunk"] == ZERO].sum(dtype=np.uint64))
+    return pages, zero

@@ -1,0 +1,311 @@
+"""Verifying that a snapshot is complete and unchanged.
+
+Problems are collected, not raised, so that one run reports them all. Errors of the store itself (it does not
+answer, it refuses) are raised: they say nothing about the snapshot.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot.errors import UsageError
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import (
+    ChunkDamagedError,
+    ChunkMissingError,
+    ForeignObjectError,
+    IntegrityError,
+    ManifestDamagedError,
+    ObjectUnreadableError,
+    PackDamagedError,
+    UnsupportedFormatError,
+)
+from cw_snapshot.storage.format.chunk_ids import id_hex
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.format.manifest import Manifest
+from cw_snapshot.storage.format.packs import Entries, read_footer
+from cw_snapshot.storage.pipeline import Monitor, run_crew
+from cw_snapshot.storage.read.fetch import Fetcher
+from cw_snapshot.storage.read.read_plan import (
+    ChunkTable,
+    Read,
+    ReadLimits,
+    chunk_table,
+    find_wrong_length,
+    plan_reads,
+    select_rows,
+)
+from cw_snapshot.storage.read.reader import Meter, Progress, load_manifest
+
+T = TypeVar("T")
+
+_PERHAPS_WHOLE = (UnsupportedFormatError, ForeignObjectError, ObjectUnreadableError, ChunkMissingError)
+
+
+@dataclass(frozen=True)
+class VerifyResult:
+    """What a verification found."""
+
+    ref: SnapshotRef
+    problems: tuple[IntegrityError, ...]
+    manifests: int
+    """Manifests that are sound."""
+    packs: int
+    """Packs that the snapshot needs and the index knows."""
+    chunks: int
+    """Distinct chunks in them that it needs."""
+    chunks_read: int
+    """Of these, how many were read back, decompressed and verified."""
+    bytes_read: int
+    """Their bytes, decompressed."""
+    harm: tuple[IntegrityError, ...] = ()
+    """The problems that affect a restore. Excludes damaged footers and chunks that are intact in another
+    pack."""
+
+    @property
+    def ok(self) -> bool:
+        return not self.problems
+
+    @property
+    def harmed(self) -> bool:
+        """Whether a full restore is impossible. Damaged index objects alone do not prevent one."""
+        return not all(map(_of_index, self.harm))
+
+    @property
+    def lost(self) -> bool:
+        """Whether it is unrecoverable: see :func:`is_loss`."""
+        return any(map(is_loss, self.harm))
+
+
+def _of_index(problem: IntegrityError) -> bool:
+    return str(problem.fields.get("name")).startswith(layout.INDEXES)
+
+
+def is_loss(problem: IntegrityError) -> bool:
+    """Whether a snapshot with this problem is lost. Another version, a healthy disk, or a new index may
+    recover the others."""
+    if isinstance(problem, ChunkMissingError) and problem.fields.get("nowhere"):
+        return True
+    return not (_of_index(problem) or isinstance(problem, _PERHAPS_WHOLE))
+
+
+def verify_snapshot(
+    repository: Repository,
+    ref: SnapshotRef,
+    *,
+    threads: int,
+    share: float = 1.0,
+    seed: int = 0,
+    progress: Progress | None = None,
+    worker_init: Callable[[], None] | None = None,
+    limits: ReadLimits | None = None,
+) -> VerifyResult:
+    """Verify commit, manifests, index, packs and chunks of `ref`.
+
+    :param share: the part of the chunks to read back, from 0.0 (presence only) to 1.0.
+    :param seed: selects the sample; another seed reads other chunks.
+    :param progress: called with the decompressed bytes read and those to read.
+    :raises SnapshotNotFoundError: there is no such snapshot.
+    :raises StoreError: the store does not answer.
+    """
+    if not 0.0 <= share <= 1.0:
+        raise UsageError(what=f"A share of {share} is not between 0 and 1.")
+    run = Verification(repository, threads, worker_init)
+    commit = run.attempt(lambda: repository.read_commit(ref))
+    index = run.attempt(lambda: repository.load_index(on_damage=run.report))
+    if commit is not None and index is not None:
+        table = run.check_manifests(commit, index)
+        table = run.check_packs(table, index)
+        run.read_back(select_rows(table, sample(len(table), share, seed)), index, limits, progress)
+    return run.result(ref)
+
+
+def sample(count: int, share: float, seed: int) -> NDArray[np.int64]:
+    """Which of `count` rows to read, ascending."""
+    size = math.ceil(count * share)
+    return np.sort(np.random.default_rng(seed).permutation(count)[:size])
+
+
+class Verification:
+    """The problems and counts of one run."""
+
+    def __init__(
+        self,
+        repository: Repository,
+        threads: int,
+        worker_init: Callable[[], None] | None,
+    ) -> None:
+        self._repository = repository
+        self._threads = threads
+        self._worker_init = worker_init
+        self._lock = threading.Lock()
+        self._problems: list[IntegrityError] = []
+        self._harm: list[IntegrityError] = []
+        self._manifests = self._packs = self._chunks = 0
+        self.chunks_read = self.bytes_read = 0
+        self.unreadable: dict[int, bool] = {}
+        """`number` in the table of every chunk that could not be read back, and whether it is lost."""
+
+    def report(self, problem: IntegrityError, *, harms: bool = True) -> None:
+        """:param harms: a restore would fail."""
+        with self._lock:
+            self._problems.append(problem)
+            if harms:
+                self._harm.append(problem)
+
+    def attempt(self, step: Callable[[], T]) -> T | None:
+        """The step's result, or None when it had a problem, which is then noted."""
+        try:
+            return step()
+        except IntegrityError as problem:
+            self.report(problem)
+            return None
+
+    @property
+    def problems(self) -> tuple[IntegrityError, ...]:
+        """Each problem once, even if many snapshots share it."""
+        different = {problem.message: problem for problem in self._problems}
+        return tuple(different[message] for message in sorted(different))
+
+    def result(self, ref: SnapshotRef) -> VerifyResult:
+        return VerifyResult(
+            ref=ref,
+            problems=self.problems,
+            manifests=self._manifests,
+            packs=self._packs,
+            chunks=self._chunks,
+            chunks_read=self.chunks_read,
+            bytes_read=self.bytes_read,
+            harm=tuple(self._harm),
+        )
+
+    def check_manifests(self, commit: Commit, index: ChunkIndex) -> ChunkTable:
+        """Check the manifests against the index. Returns all chunks that they need and the index has."""
+        ids = [np.zeros((0, 4), np.uint64)]
+        rows = [np.zeros(0, np.int64)]
+        for entry in commit.nodes:
+            manifest = self.attempt(partial(load_manifest, self._repository, entry.ref))
+            if manifest is None:
+                continue
+            name = layout.manifest_name(entry.digest)
+            found = index.find(manifest.chunks)
+            self._check_chunks(name, manifest, found, index)
+            ids.append(manifest.chunks[found >= 0])
+            rows.append(found[found >= 0])
+            self._manifests += 1
+        different, first = np.unique(np.concatenate(rows), return_index=True)
+        table = chunk_table(np.concatenate(ids), first, different, index)
+        self._chunks = len(table)
+        self._packs = len(np.unique(table.pack))
+        return table
+
+    def _check_chunks(
+        self, name: str, manifest: Manifest, rows: NDArray[np.int64], index: ChunkIndex
+    ) -> None:
+        missing = manifest.chunks[rows < 0]
+        if len(missing):
+            self.report(
+                ChunkMissingError(
+                    name=name, count=len(missing), chunk=id_hex(missing[0]), nowhere=index.complete
+                )
+            )
+        known = np.flatnonzero(rows >= 0)
+        raw = np.zeros(len(rows), dtype=np.uint32)
+        raw[known] = index.locations(rows[known]).raw
+        extents = [stream.extents for stream in manifest.streams.values()]
+        wrong = find_wrong_length(extents, known, raw)
+        if wrong is not None:
+            chunk = id_hex(manifest.chunks[wrong])
+            self.report(ManifestDamagedError(name=name, what=f"chunk {chunk} has another length in its pack"))
+
+    def check_packs(self, table: ChunkTable, index: ChunkIndex) -> ChunkTable:
+        """Check that the packs exist and their footers agree. Returns the chunks of the existing packs."""
+        present = []
+        for pack in np.unique(table.pack).tolist():
+            if index.is_lost(pack):
+                self.report(self._repository.explain_lost(index.packs[pack], index.pack_sizes[pack]))
+            else:
+                present.append(pack)
+        table = select_rows(table, np.flatnonzero(np.isin(table.pack, present)))
+        repository = self._repository
+
+        def check(pack: int) -> None:
+            name = layout.pack_name(index.packs[pack])
+            size = index.pack_sizes[pack]
+            try:
+                footer = read_footer(repository.backend, name, size, repository.sealer)
+            except IntegrityError as problem:
+                self.report(problem, harms=not isinstance(problem, PackDamagedError))
+                return
+            first, last = np.searchsorted(table.pack, [pack, pack + 1]).tolist()
+            rows = select_rows(table, np.arange(first, last))
+            if not _agrees(rows, footer.entries):
+                what = "its footer does not list what the index says"
+                self.report(PackDamagedError(name=name, what=what), harms=False)
+
+        self._crew(present, check)
+        return table
+
+    def read_back(
+        self, table: ChunkTable, index: ChunkIndex, limits: ReadLimits | None, progress: Progress | None
+    ) -> None:
+        """Read, decompress and hash every chunk of `table`."""
+        meter = Meter(progress, int(table.raw.sum(dtype=np.uint64)))
+        monitor = Monitor()
+        backend = self._repository.backend.abandoned_when(monitor.failed)
+        key, sealer = self._repository.config.key, self._repository.sealer
+
+        def read(task: Read) -> None:
+            nbytes, lost = 0, True
+            left = set(range(task.first, task.last))
+            damaged: list[ChunkDamagedError] = []
+            try:
+                for row, chunk in Fetcher(backend, index, table, key, sealer).chunks(task, damaged.append):
+                    left.remove(row)
+                    nbytes += len(chunk)
+            except IntegrityError as problem:  # the pack went away, or shrank, since it was listed
+                self.report(problem)
+                lost = is_loss(problem)
+            unread = {id_hex(table.ids[row]) for row in left}
+            for damage in damaged:
+                self.report(damage, harms=damage.fields["chunk"] in unread)
+            with self._lock:
+                self.chunks_read += task.last - task.first - len(left)
+                self.bytes_read += nbytes
+                self.unreadable |= dict.fromkeys(table.number[list(left)].tolist(), lost)
+            meter.add(nbytes)
+
+        self._crew(plan_reads(table, limits or ReadLimits()), read, monitor)
+
+    def _crew(self, items: list[T], work: Callable[[T], None], monitor: Monitor | None = None) -> None:
+        run_crew(
+            monitor or Monitor(),
+            items,
+            lambda: work,
+            name="cw-verify",
+            threads=self._threads,
+            worker_init=self._worker_init,
+        )
+
+
+def _agrees(table: ChunkTable, entries: Entries) -> bool:
+    """Whether the footer's `entries` list every row of `table`, all of which are of this pack."""
+    at = np.searchsorted(entries["offset"], table.offset)
+    if (at >= len(entries)).any():
+        return False
+    found = entries[at]
+    return bool(
+        (found["offset"] == table.offset).all()
+        and (found["stored"] == table.stored).all()
+        and (found["id"] == table.ids).all()
+    )

@@ -1,0 +1,153 @@
+"""Comparing the pages of two snapshots of one repository by their chunks. Pure; no page is read.
+
+Two pages are known to be equal when they are at the same place of the same chunk. Whole chunks are compared:
+when one page of a chunk has changed, all its pages count as changed, on average 128 KiB for one of 4 KiB. So
+pages reported as equal are equal, and the changed size is an upper bound.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot.storage.format.chunk_ids import Ids, unique_ids
+from cw_snapshot.storage.format.manifest import ZERO, Extents
+from cw_snapshot.storage.pages import PAGE_SIZE, Run
+
+Numbers = NDArray[np.int64]
+
+_ZEROS = -1
+"""In place of a chunk's number."""
+
+
+@dataclass(frozen=True)
+class Spans:
+    """Pages and the chunks they belong to; arrays of equal length, ascending, without overlap."""
+
+    start: Numbers
+    end: Numbers
+    """Addresses in pages. In bytes, the highest would overflow the type."""
+    chunk: Numbers
+    """A chunk has the same number in both snapshots."""
+    base: Numbers
+    """Address at which the chunk would begin; 0 for zeros, of which all pages are alike."""
+
+    @property
+    def nbytes(self) -> int:
+        return int((self.end - self.start).sum()) * PAGE_SIZE
+
+
+@dataclass(frozen=True)
+class PageDiff:
+    """How pages changed, by address. Sizes are in bytes."""
+
+    equal_bytes: int = 0
+    changed_bytes: int = 0
+    """Present in both, in different chunks."""
+    new_bytes: int = 0
+    gone_bytes: int = 0
+
+    def plus(self, other: PageDiff) -> PageDiff:
+        return PageDiff(*(getattr(self, f.name) + getattr(other, f.name) for f in fields(self)))
+
+
+@dataclass(frozen=True)
+class ChunkDiff:
+    """What two snapshots have stored in common, wherever in memory it is. Bytes of pages, each chunk once."""
+
+    common_bytes: int
+    first_bytes: int
+    """Only in the first."""
+    second_bytes: int
+
+
+def number_chunks(ids: list[Ids]) -> list[Numbers]:
+    """Common numbers for the chunks of several manifests: equal for equal chunks."""
+    _, numbers = unique_ids(np.concatenate([np.zeros((0, 4), np.uint64), *ids]))
+    return np.split(numbers, np.cumsum([len(own) for own in ids])[:-1]) if ids else []
+
+
+def spans(extents: Extents, numbers: Numbers) -> Spans:
+    """The extents of a stream, with the common numbers of its manifest's chunks."""
+    start = (extents["start"] // PAGE_SIZE).astype(np.int64)
+    zero = extents["chunk"] == ZERO
+    chunk = np.full(len(extents), _ZEROS, np.int64)
+    chunk[~zero] = numbers[extents["chunk"][~zero]]
+    end = start + extents["pages"].astype(np.int64)
+    return Spans(start, end, chunk, np.where(zero, 0, start))
+
+
+def moved(found: Spans, places: list[Run]) -> Spans:
+    """Pages of a file, from its offset 0 on, as they are in memory at `places`, (address, bytes)."""
+    address, size = _in_pages(places)
+    offset = np.cumsum(size) - size
+    here, there, start, end = _overlaps(found.start, found.end, offset, offset + size)
+    shift = (address - offset)[there]
+    chunk = found.chunk[here]
+    base = np.where(chunk == _ZEROS, 0, found.base[here] + shift)
+    return Spans(start + shift, end + shift, chunk, base)
+
+
+def within(found: Spans, runs: list[Run]) -> Spans:
+    """The part of `found` that is in `runs`, (address, bytes), ascending."""
+    begin, size = _in_pages(runs)
+    here, _, start, end = _overlaps(found.start, found.end, begin, begin + size)
+    return Spans(start, end, found.chunk[here], found.base[here])
+
+
+def merged(parts: list[Spans]) -> Spans:
+    """Spans that do not overlap, as one."""
+    columns = {
+        f.name: np.concatenate([np.zeros(0, np.int64), *(getattr(p, f.name) for p in parts)])
+        for f in fields(Spans)
+    }
+    order = np.argsort(columns["start"])
+    return Spans(**{name: column[order] for name, column in columns.items()})
+
+
+def compare_pages(first: Spans, second: Spans) -> PageDiff:
+    """How the pages of `first` changed in `second`."""
+    a, b, start, end = _overlaps(first.start, first.end, second.start, second.end)
+    same = (first.chunk[a] == second.chunk[b]) & (first.base[a] == second.base[b])
+    both = int((end - start).sum()) * PAGE_SIZE
+    equal = int((end - start)[same].sum()) * PAGE_SIZE
+    return PageDiff(equal, both - equal, second.nbytes - both, first.nbytes - both)
+
+
+def compare_chunks(first: list[Spans], second: list[Spans]) -> ChunkDiff:
+    """Compare the chunks of two snapshots, given all their streams as :func:`spans` returns them."""
+    before, after = _chunk_sizes(first), _chunk_sizes(second)
+    common = sum(before[number] for number in before.keys() & after.keys())
+    return ChunkDiff(common, sum(before.values()) - common, sum(after.values()) - common)
+
+
+def _chunk_sizes(parts: list[Spans]) -> dict[int, int]:
+    """Bytes of each chunk that is named."""
+    found: dict[int, int] = {}
+    for part in parts:
+        data = part.chunk != _ZEROS
+        sizes = (part.end - part.start)[data] * PAGE_SIZE
+        found.update(zip(part.chunk[data].tolist(), sizes.tolist(), strict=True))
+    return found
+
+
+def _in_pages(runs: list[Run]) -> tuple[Numbers, Numbers]:
+    """Addresses and sizes."""
+    starts, sizes = ([run[column] // PAGE_SIZE for run in runs] for column in (0, 1))
+    return np.array(starts, np.int64), np.array(sizes, np.int64)
+
+
+def _overlaps(
+    a_start: Numbers, a_end: Numbers, b_start: Numbers, b_end: Numbers
+) -> tuple[Numbers, Numbers, Numbers, Numbers]:
+    """Where intervals of `a` and of `b` overlap: their indexes, start and end. Each side is ascending."""
+    edges = np.unique(np.concatenate([a_start, a_end, b_start, b_end]))
+    start, end = edges[:-1], edges[1:]
+    a = np.searchsorted(a_start, start, side="right") - 1
+    b = np.searchsorted(b_start, start, side="right") - 1
+    inside = (a >= 0) & (b >= 0)
+    a, b, start, end = a[inside], b[inside], start[inside], end[inside]
+    inside = (a_end[a] > start) & (b_end[b] > start)
+    return a[inside], b[inside], start[inside], end[inside]

@@ -1,0 +1,99 @@
+"""Decoding the first reads of a pour while its sinks don't exist yet."""
+
+from __future__ import annotations
+
+import mmap
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+import numpy as np
+
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import StoppedError
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.pipeline import Monitor, run_crew
+from cw_snapshot.storage.read.fetch import Chunks, Fetcher
+from cw_snapshot.storage.read.read_plan import ChunkTable, Read, ReadLimits, plan_reads
+
+_HUGE_PAGE = 2 << 20
+_LAST_READ_SECONDS = 1.0
+
+
+class HeadStart:
+    """Reads, decodes and verifies chunks in the background. An error only ends it: the pour repeats that
+    read and reports the error.
+
+    :param memory: the most bytes of decoded chunks to hold.
+    """
+
+    def __init__(
+        self, repository: Repository, index: ChunkIndex, table: ChunkTable, *, threads: int, memory: int
+    ) -> None:
+        self._repository = repository
+        self._index = index
+        self._table = table
+        self._monitor = Monitor()
+        self._paused = False
+        self._decoded: dict[Read, list[Chunks]] = {}
+        self._thread = threading.Thread(target=self._run, args=(threads, memory), name="cw-head", daemon=True)
+        self._thread.start()
+
+    def _run(self, threads: int, memory: int) -> None:
+        reads = []
+        for read in plan_reads(self._table, ReadLimits()):
+            if (size := self._room(read)) <= memory:
+                memory -= size
+                reads.append(read)
+        with suppress(CwError, OSError, MemoryError):
+            run_crew(self._monitor, reads, self._worker, name="cw-head", threads=threads)
+
+    def _room(self, read: Read) -> int:
+        """The kernel aligns a mapping for huge pages only if its size is a multiple of theirs."""
+        size = int(self._table.raw[read.first : read.last].sum(dtype=np.int64))
+        return size if size < _HUGE_PAGE else size + -size % _HUGE_PAGE
+
+    def _worker(self) -> Callable[[Read], None]:
+        repository = self._repository
+        backend = repository.backend.abandoned_when(self._monitor.failed)
+        fetcher = Fetcher(backend, self._index, self._table, repository.config.key, repository.sealer)
+
+        def decode(read: Read) -> None:
+            with self._monitor.changed:
+                self._monitor.wait(lambda: not self._paused)
+            # Not malloc: the kernel must get this memory back as the sinks fill.
+            room = mmap.mmap(-1, self._room(read), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+            with suppress(OSError):  # a kernel without huge pages
+                room.madvise(mmap.MADV_HUGEPAGE)
+            self._decoded[read] = list(fetcher.batches(read, into=np.frombuffer(room, np.uint8)))
+
+        return decode
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Leave the cores to more urgent work. Decoding early costs fresh memory, so it needs idle ones."""
+        self._paused = True
+        try:
+            yield
+        finally:
+            with self._monitor.changed:
+                self._paused = False
+                self._monitor.changed.notify_all()
+
+    def wait(self) -> None:
+        """Wait until there is nothing more to decode, or no room for it."""
+        self._thread.join()
+
+    def cancel(self) -> None:
+        """Stop and free the memory. Waits only briefly, because the store may hang. Idempotent."""
+        self._monitor.fail(StoppedError(what="the head start is over"))
+        self._thread.join(_LAST_READ_SECONDS)  # the process may exit next
+        self._decoded = {}
+
+    def take(self, table: ChunkTable) -> dict[Read, list[Chunks]]:
+        """Stop, and hand over what is decoded, provided that the rows of `table` are the same chunks."""
+        self._monitor.fail(StoppedError(what="the pour has begun"))
+        self.wait()
+        decoded, self._decoded = self._decoded, {}
+        return decoded if np.array_equal(table.ids, self._table.ids) else {}

@@ -1,0 +1,301 @@
+"""Pouring a tree: a manifest in, the pages of its streams out.
+
+Pages come from packs in the packs' order, by several threads, each chunk read and decompressed
+once and verified against its id before any sink sees it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import (
+    ChunkMissingError,
+    ManifestDamagedError,
+    StreamMissingError,
+)
+from cw_snapshot.storage.format.chunk_ids import Ids, id_hex
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.format.manifest import (
+    MAX_MANIFEST_SIZE,
+    Extents,
+    Manifest,
+    ManifestRef,
+    Stream,
+    decode_manifest,
+)
+from cw_snapshot.storage.interfaces import PageSink, Piece
+from cw_snapshot.storage.pages import PAGE_SIZE, Bytes
+from cw_snapshot.storage.pipeline import Monitor, run_ahead
+from cw_snapshot.storage.read.bytes_streams import BytesSink
+from cw_snapshot.storage.read.fetch import Chunks, Fetcher, read_stored
+from cw_snapshot.storage.read.prefetch import HeadStart
+from cw_snapshot.storage.read.read_plan import (
+    ChunkTable,
+    Deliveries,
+    Read,
+    ReadLimits,
+    ZeroRun,
+    chunk_table,
+    find_wrong_length,
+    plan_deliveries,
+    plan_reads,
+    wanted_chunks,
+    zero_runs,
+)
+
+MAX_FILE_SIZE = 256 << 20
+"""Largest file that `read_file` returns, in bytes."""
+
+_ZERO_BATCH = 256
+_LEAST_FETCHERS = 4
+"""Threads that fetch from the store: a single request does not saturate a network."""
+
+_Task = Read | list[ZeroRun]
+
+Progress = Callable[[int, int], None]
+"""Called with the bytes done and the total."""
+
+
+def load_manifest(repository: Repository, ref: ManifestRef) -> Manifest:
+    """The manifest of `ref`, compared with its hash.
+
+    :raises ManifestDamagedError: it can't be trusted.
+    :raises ObjectMissingError: it is gone.
+    """
+    name = layout.manifest_name(ref.digest)
+    data = layout.read_addressed(
+        repository.backend, name, limit=MAX_MANIFEST_SIZE, damaged=ManifestDamagedError
+    )
+    if len(data) != ref.size:
+        raise ManifestDamagedError(name=name, what=f"it has {len(data)} bytes instead of {ref.size}")
+    return decode_manifest(data, name, repository.sealer)
+
+
+class TreeReader:
+    """One tree's part of a snapshot."""
+
+    def __init__(self, repository: Repository, ref: ManifestRef, *, index: ChunkIndex | None = None) -> None:
+        """Load and check the manifest.
+
+        :param index: where chunks are; if None it is loaded when it is first needed. Readers of
+            one restore should share one.
+        """
+        self._repository = repository
+        self._name = layout.manifest_name(ref.digest)
+        self._manifest = load_manifest(repository, ref)
+        self._index = index
+        self._index_lock = threading.Lock()
+
+    @property
+    def metadata(self) -> Mapping[str, Any]:
+        """What was given to `TreeWriter.finish`."""
+        return self._manifest.metadata
+
+    @property
+    def streams(self) -> Mapping[str, Stream]:
+        """By name."""
+        return self._manifest.streams
+
+    @property
+    def chunks(self) -> Ids:
+        """Ids of the chunks that the streams' extents name by number."""
+        return self._manifest.chunks
+
+    def read_file(self, name: str) -> bytes:
+        """All bytes of one stream that was stored with a size."""
+        return self.read_files([name])[name]
+
+    def read_files(self, names: Sequence[str], *, threads: int = 1) -> dict[str, bytes]:
+        """All bytes of several streams, read together.
+
+        :raises StreamMissingError: there is no such stream, or it has no size.
+        """
+        sinks = {}
+        for name in names:
+            stream = self._stream(name)
+            if stream.size is None:
+                raise StreamMissingError(name=self._name, stream=name, evidence=["it is memory, not a file"])
+            if stream.size > MAX_FILE_SIZE:
+                raise ManifestDamagedError(
+                    name=self._name,
+                    what=f'stream "{name}" of {stream.size} bytes is too large to be read in one piece',
+                )
+            sinks[name] = BytesSink(stream.size)
+        self.pour(sinks, threads=threads)
+        return {name: sink.value() for name, sink in sinks.items()}
+
+    def check(self) -> None:
+        """Check, without reading pages, that every chunk of every stream is in an existing pack.
+
+        :raises IntegrityError: the first thing that is missing.
+        """
+        self.locate()
+
+    def locate(self) -> tuple[ChunkIndex, ChunkTable]:
+        """Where the chunks of all streams are, by their numbers in the extents; for readers in another order.
+
+        :raises IntegrityError: the first thing that is missing.
+        """
+        index = self._load_index()
+        return index, self._locate([stream.extents for stream in self._manifest.streams.values()], index)
+
+    def head_start(self, names: Sequence[str], *, threads: int, memory: int) -> HeadStart:
+        """Begin to decode up to `memory` bytes for a later :meth:`pour` of exactly these streams.
+
+        :raises IntegrityError: a chunk is missing.
+        """
+        index = self._load_index()
+        table = self._locate([self._stream(name).extents for name in names], index)
+        return HeadStart(self._repository, index, table, threads=threads, memory=memory)
+
+    def pour(
+        self,
+        sinks: Mapping[str, PageSink],
+        *,
+        threads: int,
+        progress: Progress | None = None,
+        worker_init: Callable[[], None] | None = None,
+        limits: ReadLimits | None = None,
+        head_start: HeadStart | None = None,
+    ) -> None:
+        """Deliver all pages of the streams named in `sinks`.
+
+        Index errors, wrong sizes and missing packs are found before the first page is delivered. A damaged
+        chunk is found only when it is read, and it is never delivered. The first error stops all threads and
+        is raised.
+
+        :param threads: threads that decompress and write. Each holds one read (`limits.longest` bytes)
+            and its chunks, decompressed. As many more, at least 4, read ahead; each holds one read.
+        :param progress: called by one thread at a time, with ascending numbers.
+        :raises StreamMissingError: there is no stream of that name.
+        :raises IntegrityError: what is stored can't be trusted.
+        """
+        streams = [self._stream(name).extents for name in sinks]
+        targets = list(sinks.values())
+        index = self._load_index()
+        table = self._locate(streams, index)
+        deliveries = plan_deliveries(streams, table, len(self._manifest.chunks))
+        zeros = zero_runs(streams)
+        tasks: list[_Task] = [zeros[at : at + _ZERO_BATCH] for at in range(0, len(zeros), _ZERO_BATCH)]
+        decoded = head_start.take(table) if head_start else {}
+        # Decoded reads go first, so that their memory is free before the sinks need all of theirs.
+        tasks += sorted(plan_reads(table, limits or ReadLimits()), key=lambda read: read not in decoded)
+        total = sum(int(extents["pages"].sum(dtype=np.uint64)) for extents in streams) * PAGE_SIZE
+        meter = Meter(progress, total)
+        monitor = Monitor()
+        backend = self._repository.backend.abandoned_when(monitor.failed)
+        repository = self._repository
+
+        def fetch(task: _Task) -> tuple[_Task, Bytes]:
+            return task, b"" if isinstance(task, list) or task in decoded else read_stored(
+                backend, index, task
+            )
+
+        def worker() -> Callable[[tuple[_Task, Bytes]], None]:
+            fetcher = Fetcher(backend, index, table, repository.config.key, repository.sealer)
+
+            def work(fetched: tuple[_Task, Bytes]) -> None:
+                task, stored = fetched
+                if isinstance(task, list):
+                    for run in task:
+                        targets[run.sink].zero(run.start, run.nbytes)
+                    meter.add(sum(run.nbytes for run in task))
+                    return
+                done = 0
+                for found in decoded.pop(task, None) or fetcher.batches(task, stored=stored):
+                    for number, pieces in plan_writes(found, deliveries).items():
+                        targets[number].write(pieces)
+                        done += sum(len(data) for _, data in pieces)
+                meter.add(done)
+
+            return work
+
+        run_ahead(
+            monitor,
+            tasks,
+            fetch,
+            worker,
+            name="cw-pour",
+            fetchers=max(threads, _LEAST_FETCHERS),
+            threads=threads,
+            worker_init=worker_init,
+        )
+
+    def _stream(self, name: str) -> Stream:
+        stream = self._manifest.streams.get(name)
+        if stream is None:
+            raise StreamMissingError(name=self._name, stream=name)
+        return stream
+
+    def _load_index(self) -> ChunkIndex:
+        with self._index_lock:
+            if self._index is None:
+                self._index = self._repository.load_index()
+            return self._index
+
+    def _locate(self, streams: Sequence[Extents], index: ChunkIndex) -> ChunkTable:
+        """The table of all chunks of `streams`, or an error that names what is not there."""
+        ids = self._manifest.chunks
+        numbers = wanted_chunks(streams)
+        rows = index.find(ids[numbers])
+        missing = numbers[rows < 0]
+        if len(missing):
+            raise ChunkMissingError(name=self._name, count=len(missing), chunk=id_hex(ids[missing[0]]))
+        table = chunk_table(ids, numbers, rows, index)
+        for pack in sorted(set(table.pack.tolist())):
+            if index.is_lost(pack):
+                raise self._repository.explain_lost(index.packs[pack], index.pack_sizes[pack])
+        raw = np.zeros(len(ids), dtype=np.uint32)
+        raw[table.number] = table.raw
+        wrong = find_wrong_length(streams, numbers, raw)
+        if wrong is not None:
+            what = f"chunk {id_hex(ids[wrong])} has another length in its pack"
+            raise ManifestDamagedError(name=self._name, what=what)
+        return table
+
+
+def plan_writes(chunks: Chunks, deliveries: Deliveries) -> dict[int, list[Piece]]:
+    """The pieces of `chunks` for each sink, by number. Data contiguous on both sides is one piece."""
+    if not chunks.places:
+        return {}
+    first, last = chunks.places[0][0], chunks.places[-1][0]
+    bounds = deliveries.bounds[first : last + 2].tolist()
+    sinks = deliveries.sink[bounds[0] : bounds[-1]].tolist()
+    starts = deliveries.start[bounds[0] : bounds[-1]].tolist()
+    wanted = sorted(
+        (sinks[at - bounds[0]], starts[at - bounds[0]], begin, end)
+        for row, begin, end in chunks.places
+        for at in range(bounds[row - first], bounds[row - first + 1])
+    )
+    writes: dict[int, list[Piece]] = {}
+    at = 0
+    while at < len(wanted):
+        sink, start, begin, end = wanted[at]
+        at += 1
+        while at < len(wanted) and wanted[at][:3] == (sink, start + end - begin, end):
+            end = wanted[at][3]
+            at += 1
+        writes.setdefault(sink, []).append((start, chunks.data[begin:end]))
+    return writes
+
+
+class Meter:
+    """Adds up what several threads have done."""
+
+    def __init__(self, progress: Progress | None, total: int) -> None:
+        self._progress = progress
+        self._total = total
+        self._done = 0
+        self._lock = threading.Lock()
+
+    def add(self, nbytes: int) -> None:
+        with self._lock:
+            self._done += nbytes
+            if self._progress is not None:
+                self._progress(self._done, self._total)

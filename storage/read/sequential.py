@@ -1,0 +1,205 @@
+"""Reading a tree in address order, one step ahead of the consumer.
+
+`TreeReader.pour` delivers pages in the order of the packs, to sinks that take them in any order. A consumer
+that stores them again needs them stream by stream, each from its first address to its last. The data extents
+of all streams, one stream after the other, are cut into steps. The chunks of a step are read together, in the
+order of the packs, while the previous step is consumed: streams that were stored one after another are read
+in large pieces, and small files many at a time.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from types import TracebackType
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.manifest import ZERO, Extents, Stream
+from cw_snapshot.storage.interfaces import PageSource
+from cw_snapshot.storage.pages import PAGE_SIZE, Bytes, Run
+from cw_snapshot.storage.read.fetch import Fetcher
+from cw_snapshot.storage.read.read_plan import ChunkTable, Read, ReadLimits, plan_reads, select_rows
+from cw_snapshot.storage.read.reader import TreeReader
+
+
+@dataclass(frozen=True)
+class AheadLimits:
+    """Memory for reading ahead, bytes of decompressed chunks."""
+
+    step: int = 32 << 20
+    """Read at once. Two steps are held: one being consumed, one being read."""
+    kept: int = 0
+    """Cache for chunks that recur. Those that do not fit are read again."""
+
+
+@dataclass(frozen=True)
+class Step:
+    """Data extents whose chunks are read together."""
+
+    stop: int
+    """One beyond its last extent, counted over all streams."""
+    fetch: Sequence[int]
+    """Numbers of the chunks to read, each once."""
+    stay: Sequence[int]
+    """Those of them that later steps use too."""
+    drop: Sequence[int]
+    """Numbers of the chunks to release after this step."""
+
+
+def plan_steps(uses: NDArray[np.int64], sizes: NDArray[np.int64], limits: AheadLimits) -> list[Step]:
+    """Cut the data extents of a tree into steps. Pure.
+
+    :param uses: the chunk's number for each extent, in order.
+    :param sizes: bytes of each chunk, by number.
+    """
+    last = np.zeros(len(sizes), dtype=np.int64)
+    last[uses] = np.arange(len(uses))  # for a repeated number, the last one wins
+    order, bytes_of, last_use = uses.tolist(), sizes.tolist(), last.tolist()
+    steps: list[Step] = []
+    kept: set[int] = set()
+    room, at = limits.kept, 0
+    while at < len(order):
+        fetch: dict[int, None] = {}
+        drop: list[int] = []
+        nbytes = 0
+        while at < len(order) and nbytes < limits.step:
+            number = order[at]
+            if number in kept:
+                if last_use[number] == at:
+                    drop.append(number)
+            elif number not in fetch:
+                fetch[number] = None
+                nbytes += bytes_of[number]
+            at += 1
+        kept.difference_update(drop)
+        room += sum(bytes_of[number] for number in drop)
+        stay = []
+        for number in fetch:
+            if last_use[number] >= at and bytes_of[number] <= room:
+                stay.append(number)
+                room -= bytes_of[number]
+            else:
+                drop.append(number)
+        kept.update(stay)
+        steps.append(Step(stop=at, fetch=list(fetch), stay=stay, drop=drop))
+    return steps
+
+
+class ReadAhead:
+    """The streams of a tree as sources. Use as a context manager, so that its threads end."""
+
+    def __init__(
+        self,
+        repository: Repository,
+        reader: TreeReader,
+        *,
+        threads: int,
+        worker_init: Callable[[], None] | None = None,
+        limits: AheadLimits | None = None,
+    ) -> None:
+        """Locate all chunks and start reading.
+
+        :param threads: threads that read and decompress.
+        :param worker_init: called first in each thread.
+        :raises IntegrityError: something is missing.
+        """
+        self._streams = reader.streams.values()
+        self._index, self._table = reader.locate()
+        self._repository = repository
+        self._stopped = threading.Event()
+        self._backend = repository.backend.abandoned_when(self._stopped.is_set)
+        data = [stream.extents["chunk"] for stream in self._streams]
+        numbers = np.concatenate([np.zeros(0, np.uint32), *data])
+        self._uses = numbers[numbers != ZERO].astype(np.int64)
+        count = int(self._uses.max(initial=-1)) + 1
+        sizes = np.zeros(count, dtype=np.int64)
+        sizes[self._table.number] = self._table.raw
+        self._rows = np.zeros(count, dtype=np.int64)
+        self._rows[self._table.number] = np.arange(len(self._table))
+        self._steps = plan_steps(self._uses, sizes, limits or AheadLimits())
+        self._pool = ThreadPoolExecutor(threads, "cw-ahead", initializer=worker_init)
+
+    def __enter__(self) -> ReadAhead:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._stopped.set()
+        self._pool.shutdown(cancel_futures=True)
+
+    def sources(self) -> Iterator[tuple[Stream, PageSource]]:
+        """Every stream and its pages. Each source must be read to its end before the next is asked for."""
+        chunks = self._chunks()
+        for stream in self._streams:
+            yield stream, _StreamPages(stream.extents, chunks)
+
+    def _chunks(self) -> Iterator[Bytes]:
+        """The bytes of every data extent, in order."""
+        held: dict[int, Bytes] = {}
+        at = 0
+        coming = self._begin(self._steps[0]) if self._steps else []
+        for number, step in enumerate(self._steps):
+            arriving = coming
+            coming = self._begin(self._steps[number + 1]) if number + 1 < len(self._steps) else []
+            while arriving:  # nothing else holds what they bring
+                held.update(arriving.pop().result())
+            for use in self._uses[at : step.stop].tolist():
+                yield held[use]
+            at = step.stop
+            for chunk in step.drop:
+                del held[chunk]
+
+    def _begin(self, step: Step) -> list[Future[dict[int, Bytes]]]:
+        """Start reading the chunks of a step."""
+        table = select_rows(self._table, np.sort(self._rows[np.array(step.fetch, dtype=np.int64)]))
+        return [self._pool.submit(self._read, table, read) for read in plan_reads(table, ReadLimits())]
+
+    def _read(self, table: ChunkTable, read: Read) -> dict[int, Bytes]:
+        key, sealer = self._repository.config.key, self._repository.sealer
+        fetcher = Fetcher(self._backend, self._index, table, key, sealer)
+        return {int(table.number[row]): bytes(chunk) for row, chunk in fetcher.chunks(read)}
+
+
+class _StreamPages:
+    """One stream as a `PageSource`. It is read in order, so addresses can be ignored."""
+
+    def __init__(self, extents: Extents, chunks: Iterator[Bytes]) -> None:
+        self._extents = extents
+        self._chunks = chunks
+        self._pieces = iter(zip(extents["pages"].tolist(), extents["chunk"].tolist(), strict=True))
+        self._data: memoryview | None = None
+        """The current extent's data; None for zeros."""
+        self._at = self._end = 0
+        """Its bytes delivered so far, and its length."""
+
+    def runs(self) -> list[Run]:
+        start = self._extents["start"].astype(np.uint64)
+        end = start + self._extents["pages"].astype(np.uint64) * np.uint64(PAGE_SIZE)
+        begins = np.ones(len(start), dtype=np.bool_)
+        begins[1:] = start[1:] != end[:-1]
+        first = np.flatnonzero(begins)
+        ends = end[np.append(first[1:], len(end)) - 1] if len(first) else end
+        return list(zip(start[first].tolist(), (ends - start[first]).tolist(), strict=True))
+
+    def read_into(self, start: int, buffer: memoryview) -> None:
+        done = 0
+        while done < len(buffer):
+            if self._at == self._end:
+                pages, chunk = next(self._pieces)
+                self._data = None if chunk == ZERO else memoryview(next(self._chunks))
+                self._at, self._end = 0, pages * PAGE_SIZE
+            count = min(self._end - self._at, len(buffer) - done)
+            data = bytes(count) if self._data is None else self._data[self._at : self._at + count]
+            buffer[done : done + count] = data
+            self._at += count
+            done += count
+
+    def finish(self) -> None:
+        """Nothing to check: every chunk was already verified against its id."""
+        self._data = None

@@ -1,0 +1,92 @@
+"""Copying a snapshot into another repository, which cuts, names and stores chunks in its own way.
+
+The streams are read back in order and stored again by a `TreeWriter`; what the other repository has already
+is not stored twice. The commit comes last and keeps the snapshot's id: an interrupted copy leaves no partial
+snapshot and can be rerun.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import SameRepositoryError
+from cw_snapshot.storage.format.commit import Commit, NodeManifest
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.interfaces import ChunkBroker
+from cw_snapshot.storage.read.reader import TreeReader
+from cw_snapshot.storage.read.sequential import AheadLimits, ReadAhead
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.safe_commit import add_commit_in_time
+from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
+
+_LANE = "copy"
+"""Streams come one after the other, so they can all lie in the same packs, in that order."""
+
+OpenWriter = Callable[[ChunkBroker], TreeWriter]
+"""Makes a writer into the other repository."""
+
+
+class SnapshotCopier:
+    """Copies snapshots from one repository to another.
+
+    :param open_writer: makes the writer of one tree into `target`.
+    :param threads: threads that read and decompress; those that store are the writer's.
+    :param worker_init: called first in each of them.
+    :raises SameRepositoryError: they are the same.
+    """
+
+    def __init__(
+        self,
+        source: Repository,
+        target: Repository,
+        open_writer: OpenWriter,
+        *,
+        threads: int,
+        worker_init: Callable[[], None] | None = None,
+        limits: AheadLimits | None = None,
+    ) -> None:
+        if source.config.repository_id == target.config.repository_id:
+            raise SameRepositoryError(source=source.backend.location, target=target.backend.location)
+        self._source = source
+        self._target = target
+        self._open_writer = open_writer
+        self._threads = threads
+        self._worker_init = worker_init
+        self._limits = limits
+        self._index: ChunkIndex | None = None
+
+    def has(self, commit: Commit) -> bool:
+        """Whether the snapshot is in the other repository already."""
+        return self._target.backend.head(commit.ref.name) is not None
+
+    def copy(self, commit: Commit) -> WriteStats:
+        """Copy one snapshot: once this returns, it exists in the other repository.
+
+        :raises IntegrityError: part of it, or of either index, can't be trusted.
+        """
+        if self._index is None or trash.boot_clock() - self._index.loaded > trash.trusted_seconds():
+            self._index = self._source.load_index()  # a prune may have moved chunks
+        there = self._target.load_index()
+        broker = LocalBroker(there)
+        nodes, indexes, stats = [], [], WriteStats()
+        for node in commit.nodes:
+            reader = TreeReader(self._source, node.ref, index=self._index)
+            with self._open_writer(broker) as writer, self._read_ahead(reader) as ahead:
+                for stream, pages in ahead.sources():
+                    writer.add_stream(stream.name, pages, _LANE, stream.size)
+                made = writer.finish(reader.metadata)
+            nodes.append(NodeManifest(node=node.node, digest=made.digest, size=made.size))
+            indexes += [made.index] if made.index else []
+            stats = stats.plus(writer.stats)
+        # False means that a concurrent copy finished first. Both are complete.
+        copied = replace(commit, nodes=tuple(nodes), indexes=tuple(indexes))
+        add_commit_in_time(self._target, copied, index=there)
+        return stats
+
+    def _read_ahead(self, reader: TreeReader) -> ReadAhead:
+        return ReadAhead(
+            self._source, reader, threads=self._threads, worker_init=self._worker_init, limits=self._limits
+        )

@@ -1,0 +1,67 @@
+"""Indexing packs while a take still runs, so that the next take can use them if this one is interrupted.
+
+An interim index is an ordinary index object over packs that are durable. Takes and restores treat it
+like any other, so nobody has to know whether its writer is alive; prunes spare its packs for a whole grace.
+A writer that finishes replaces its interim indexes with a single one.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import ASKERS, Backend
+from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.errors import StoreError
+from cw_snapshot.storage.format.index import IndexedPack, encode_index
+
+_GROWTH = 4
+"""The next interim index is due when the indexed bytes can grow by a quarter. An interruption then wastes at
+most a fifth of what was stored, and 100 GiB need about 30 objects: every reader has to read them all."""
+
+
+class IndexWriter:
+    """Writes the index objects of one tree. Thread-safe."""
+
+    def __init__(self, backend: Backend, sealer: Sealer, *, least: int) -> None:
+        """:param least: bytes of packs that are worth an interim index."""
+        self._backend = backend
+        self._sealer = sealer
+        self._least = least
+        self._lock = threading.Lock()
+        self._pending: list[IndexedPack] = []
+        self._pending_bytes = self._indexed_bytes = 0
+        self._interim: list[str] = []
+
+    def stored(self, pack: IndexedPack) -> None:
+        """Note a pack that is durable, and write an interim index if one is due."""
+        with self._lock:
+            self._pending.append(replace(pack, interim=True))
+            self._pending_bytes += pack.size
+            if self._pending_bytes < max(self._least, self._indexed_bytes // _GROWTH):
+                return
+            packs, self._pending = self._pending, []
+            self._indexed_bytes += self._pending_bytes
+            self._pending_bytes = 0
+        self._interim.append(self._write(packs))
+
+    def finish(self, packs: Sequence[IndexedPack]) -> str | None:
+        """Index all packs of the tree; the digest of that object, or None if there are no packs."""
+        if not packs:
+            return None
+        digest = self._write(packs)
+        # Only now: other snapshots may rely on these packs already. A prune merges what can't be deleted.
+        impatient = self._backend.abandoned_when(lambda: True)
+        with suppress(StoreError), ThreadPoolExecutor(ASKERS) as pool:
+            list(pool.map(impatient.delete, map(layout.index_name, self._interim)))
+        return digest
+
+    def _write(self, packs: Sequence[IndexedPack]) -> str:
+        data = encode_index(packs, self._sealer)
+        digest = layout.content_digest(data)
+        self._backend.put(layout.index_name(digest), data)
+        return digest

@@ -1,0 +1,140 @@
+"""Packs under construction, one per lane, and their way to the store.
+
+A lane keeps chunks that will be read together in the same packs: one per rank, one for small files. A full
+pack is handed to the uploaders; its buffer comes back when it is durable. When no buffer is free and none is
+on its way, the fullest open pack of another lane is sealed early: more lanes than buffers make smaller packs,
+never a deadlock.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+
+from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.backends.layout import pack_name
+from cw_snapshot.storage.encryption.cipher import PackSealer, Sealer
+from cw_snapshot.storage.format.index import IndexedPack
+from cw_snapshot.storage.format.packs import Frame, PackBuilder
+from cw_snapshot.storage.pipeline import Channel, Crew, Monitor, Pool
+from cw_snapshot.storage.write.batches import Buffer
+
+
+class _OpenPack:
+    def __init__(self, buffer: Buffer, sealer: PackSealer, target: int, max_entries: int) -> None:
+        self.buffer = buffer
+        self.builder = PackBuilder(buffer.data, sealer, target=target, max_entries=max_entries)
+        self.filling = 0
+        """Threads that are copying frames into it."""
+
+
+class LanePacks:
+    """Takes frames lane by lane, makes packs of them and stores these. Thread-safe."""
+
+    def __init__(
+        self,
+        monitor: Monitor,
+        backend: Backend,
+        buffers: Pool[Buffer],
+        sealer: Sealer,
+        *,
+        target: int,
+        max_entries: int,
+        uploaders: int,
+        worker_init: Callable[[], None] | None = None,
+        on_stored: Callable[[IndexedPack], None] = lambda _: None,
+    ) -> None:
+        """Packs are sealed at `target` bytes or `max_entries` chunks; `uploaders` threads store them.
+
+        :param on_stored: called by these threads with each pack that is durable.
+        """
+        self._on_stored = on_stored
+        self._monitor = monitor
+        self._backend = backend
+        self._buffers = buffers
+        self._sealer = sealer
+        self._target = target
+        self._max_entries = max_entries
+        self._open: dict[str, _OpenPack] = {}
+        self._stored: list[IndexedPack] = []
+        self._sealed: Channel[_OpenPack] = Channel(monitor)
+        self._crew = Crew(
+            monitor,
+            self._sealed,
+            lambda: self._upload,
+            name="cw-upload",
+            threads=uploaders,
+            worker_init=worker_init,
+        )
+
+    def append(self, lane: str, frames: Iterable[Frame]) -> None:
+        """Put `frames` into the lane's packs, in order. Waits while all buffers are being uploaded.
+
+        Frames that lie in a reused buffer are copied when this returns.
+        """
+        rest = deque(frames)
+        while rest:
+            with self._monitor.changed:
+                pack = self._pack_of(lane)
+                rooms = []
+                while rest and not pack.builder.full:
+                    rooms.append((pack.builder.reserve(rest[0]), rest.popleft()))
+                pack.filling += 1
+                if pack.builder.full:
+                    self._seal(lane)
+            for at, frame in rooms:  # encrypts without blocking other threads
+                pack.builder.fill(at, frame)
+            with self._monitor.changed:
+                pack.filling -= 1
+                self._monitor.changed.notify_all()
+
+    @property
+    def waiting(self) -> bool:
+        """Whether a full pack waits because all uploaders are busy: the store is slower than we are."""
+        return not self._sealed.empty
+
+    def finish(self) -> list[IndexedPack]:
+        """Seal the open packs and wait until all are durable. Returns all stored packs."""
+        with self._monitor.changed:
+            for lane in list(self._open):
+                self._seal(lane)
+            self._sealed.close()
+        self._crew.join()
+        self._monitor.check()
+        return self._stored
+
+    def join(self) -> None:
+        """Wait for the threads to end, after `finish` or a failure."""
+        self._crew.join()
+
+    def _pack_of(self, lane: str) -> _OpenPack:
+        """The lane's open pack, or a new one. The caller holds the lock, which is released while waiting."""
+        while lane not in self._open:
+            if self._buffers.available:
+                sealer = self._sealer.new_pack()
+                self._open[lane] = _OpenPack(self._buffers.take(), sealer, self._target, self._max_entries)
+            elif self._nothing_on_its_way():
+                self._seal(max(self._open, key=lambda other: self._open[other].builder.size))
+            else:
+                self._monitor.wait(
+                    lambda: lane in self._open or self._buffers.available or self._nothing_on_its_way()
+                )
+        return self._open[lane]
+
+    def _nothing_on_its_way(self) -> bool:
+        return self._buffers.taken == len(self._open)
+
+    def _seal(self, lane: str) -> None:
+        self._sealed.put(self._open.pop(lane))
+
+    def _upload(self, pack: _OpenPack) -> None:
+        with self._monitor.changed:
+            self._monitor.wait(lambda: not pack.filling)
+        digest, data = pack.builder.seal()
+        self._backend.put(pack_name(digest), data)
+        footer = pack.builder.footer
+        stored = IndexedPack(digest, len(data), footer.entries, footer.salt)
+        with self._monitor.changed:
+            self._stored.append(stored)
+        self._buffers.give(pack.buffer)
+        self._on_stored(stored)

@@ -1,0 +1,120 @@
+"""Committing a snapshot that relies on existing chunks while prunes may run.
+
+A take reads the index once and then relies on it throughout. A prune may condemn a part of that, and deletes
+it when the shortest grace is over, not before. So a commit that comes within a safe part of the shortest
+grace only checks that all packs exist, in case that rule was broken: a clock was set forward, or a prune ran
+with `--alone`. A later commit checks everything again. The time is measured by a clock that counts while the
+machine sleeps: a laptop that was closed in the middle of a take is late
+(https://github.com/kopia/kopia/issues/1949).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
+from typing import Any
+
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.backends.backend import ASKERS
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import IntegrityError, PrunedMeanwhileError
+from cw_snapshot.storage.format.commit import Commit, NodeManifest, SnapshotRef
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.read.reader import load_manifest
+
+
+def commit_in_time(
+    repository: Repository, *, index: ChunkIndex, nodes: Sequence[NodeManifest], **fields: Any
+) -> Commit:
+    """:meth:`Repository.commit` for manifests that were written against an index.
+
+    :param index: the index that the operation's broker relied on.
+    :param fields: what `Repository.commit` takes.
+    :raises PrunedMeanwhileError: something that the snapshot needs is gone, or will be. There is no commit.
+    """
+    made: list[Commit] = []
+
+    def create() -> SnapshotRef:
+        made.append(repository.commit(nodes=nodes, **fields))
+        return made[0].ref
+
+    _create_in_time(repository, index, nodes, fields.get("indexes", ()), create)
+    return made[0]
+
+
+def add_commit_in_time(repository: Repository, commit: Commit, *, index: ChunkIndex) -> bool:
+    """The same for :meth:`Repository.add_commit`."""
+    made = False
+
+    def create() -> SnapshotRef | None:
+        nonlocal made
+        made = repository.add_commit(commit)
+        return commit.ref if made else None
+
+    _create_in_time(repository, index, commit.nodes, commit.indexes, create)
+    return made
+
+
+def _create_in_time(
+    repository: Repository,
+    index: ChunkIndex,
+    nodes: Sequence[NodeManifest],
+    indexes: Sequence[str],
+    create: Callable[[], SnapshotRef | None],
+) -> None:
+    """Unless something is missing, call `create`, which returns the snapshot if it made one. Check again if
+    that took long."""
+    loaded = index.loaded
+    late = trash.boot_clock() - loaded > trash.trusted_seconds()
+    if late or not _packs_are_there(repository, index, indexes):
+        loaded = _look_again(repository, nodes)
+    ref = create()
+    # Everything may have been paused at exactly that moment.
+    if ref is not None and trash.boot_clock() - loaded > trash.trusted_seconds():
+        try:
+            _look_again(repository, nodes)
+        except CwError as error:
+            error.evidence.append(f"{ref.job}/{ref.snapshot} was committed and is deleted again")
+            repository.backend.delete(ref.name)
+            raise
+
+
+def _packs_are_there(repository: Repository, index: ChunkIndex, indexes: Sequence[str]) -> bool:
+    """Check the packs that the snapshot may rely on, and those that its own index objects name."""
+
+    def packs_in(digest: str) -> list[str]:
+        return [pack.digest for pack in repository.read_index(digest)]
+
+    with ThreadPoolExecutor(ASKERS) as pool:
+        try:
+            own = list(pool.map(packs_in, indexes))
+        except IntegrityError:  # a prune has merged one with others, perhaps
+            return False
+    needed = {*index.sound_packs, *chain.from_iterable(own)}
+    return needed <= repository.list_packs().keys()
+
+
+def _look_again(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
+    """Raise unless everything that the manifests need is there, and stays for the shortest grace at least.
+
+    Returns the time of the check, by `boot_clock`.
+    """
+    begun = trash.boot_clock()
+    now = trash.store_clock(repository.backend)
+    soon = now + trash.SHORTEST_GRACE.total_seconds()
+    entries = trash.read_trash(repository.backend, repository.sealer)
+    ending = [entry for entry in entries if entry.damage or entry.ends < soon]
+    index = repository.load_index(trash=ending)
+    for node in nodes:
+        if any(node.digest in entry.manifests for entry in ending):
+            raise PrunedMeanwhileError(what=f"a prune has given up the manifest of {node.node}")
+        try:
+            manifest = load_manifest(repository, node.ref)
+        except IntegrityError as error:
+            raise PrunedMeanwhileError(what=error.message.rstrip(".")) from error
+        gone = int((~index.contains(manifest.chunks)).sum())
+        if gone:
+            raise PrunedMeanwhileError(what=f"a prune has given up {gone} chunks that {node.node} relied on")
+    return begun

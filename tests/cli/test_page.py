@@ -1,0 +1,96 @@
+"""The status page in a real Chromium."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from cw_snapshot.cli.status_page.page import render
+from cw_snapshot.coordinator.inspect.overview import Overview
+from cw_snapshot.coordinator.inspect.risk import Event, JobFacts, Level, Verdict
+from cw_snapshot.coordinator.policy.jobs.state import Story
+from tests.browser import chromium
+
+HOSTILE = "\"'></title></svg></script><img src=x onerror=window.hit=1><script>window.hit=1</script>&lt;<!--"
+CONTRAST = """(() => {
+  // WCAG 2, "contrast ratio"
+  const light = color => color.match(/[\\d.]+/g).slice(0, 3).map(v => v / 255)
+    .map(v => v <= .04045 ? v / 12.92 : ((v + .055) / 1.055) ** 2.4)
+    .reduce((sum, v, i) => sum + v * [.2126, .7152, .0722][i], .05);
+  let back = e;
+  while (getComputedStyle(back).backgroundColor == "rgba(0, 0, 0, 0)") back = back.parentElement;
+  const a = light(getComputedStyle(e).color), b = light(getComputedStyle(back).backgroundColor);
+  return [Math.max(a / b, b / a), a > b, e.cloneNode().outerHTML];
+})()"""
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory):
+    with chromium(tmp_path_factory.mktemp("chromium")) as made:
+        yield made
+
+
+def page(folder, text, jobs=4, age=0):
+    """A page with every kind of element, and `text` in every field."""
+    now, verdicts = time.time() - age, []
+    for n in range(jobs):
+        job = JobFacts(f"{text}-{n}.", "running", now - 999, nodes=[text], command=text, labels=text)
+        job.story = Story(policy=text, failing={text: text})
+        job.snapshots = [Event(text, "snapshot", now - 500, "ok", 0.03, 1 << 30, 1 << 20, text)]
+        outcomes = ("ok", text, "running")[: 2 if n else 3]
+        job.operations = [Event(text, text, now - 99, outcome, seen=9, text=text) for outcome in outcomes]
+        verdicts.append(Verdict(job, Level(n % 4), [text], 500))
+    path = folder / "page.html"
+    path.write_bytes(render(Overview(text, text, now, True, verdicts, [text] * 5, text)))
+    return path.as_uri()
+
+
+def test_what_users_typed_stays_text(browser, tmp_path):
+    shape = "[e.tagName, e.getAttributeNames()]"
+    browser.open(page(tmp_path, "harmless"))
+    expected = browser.each("*", shape)
+    browser.open(page(tmp_path, HOSTILE + "\u202e\0\udcff"))
+    assert browser.each("*", shape) == expected
+    assert HOSTILE + "???" in browser.each("dd")
+    assert browser.run("window.hit") is None
+    browser.assert_quiet()
+
+
+def test_the_policy_would_stop_markup_that_got_through(browser, tmp_path):
+    browser.open(page(tmp_path, "harmless"))
+    violated = browser.run("""new Promise(done => {
+      const seen = [];
+      document.onsecuritypolicyviolation = e => seen.push(e.effectiveDirective) == 2 && done(seen);
+      window.ran = () => done([]);
+      document.body.innerHTML = "<img src=x onerror=ran()>";
+    })""")
+    assert sorted(violated) == ["img-src", "script-src-attr"]
+
+
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_contrast(browser, tmp_path, scheme):
+    browser.open(page(tmp_path, "text", age=600), scheme)
+    assert browser.each("#stale", "e.hidden") == [False]
+    browser.each("details", "e.open = true")
+    found = browser.each("body :not(i, .gap, progress)", CONTRAST)
+    assert min(found)[0] >= 4.5, min(found)
+    assert {light_on_dark for _, light_on_dark, _ in found} == {scheme == "dark"}
+
+
+@pytest.mark.parametrize("width", [340, 840])
+def test_long_words_fit_small_screens(browser, tmp_path, width):
+    browser.open(page(tmp_path, "W" * 200), width=width)
+    browser.each("details", "e.open = true")
+    assert max(browser.each("body *", "e.getBoundingClientRect().right")) <= width
+    assert browser.run("document.documentElement.scrollWidth") <= width
+
+
+def test_finding_one_job_in_a_thousand(browser, tmp_path):
+    browser.open(page(tmp_path, "llama", jobs=1000))
+    assert browser.each("h1") == ["250 jobs at risk"]
+    browser.each("#filter", "e.focus()")
+    browser.call("Input.insertText", text="LLAMA-998.")
+    assert browser.each(".job:not([hidden]) .name b") == ["llama-998."]
+    assert browser.each(".group:not([hidden]) h2") == ["Protected 1 of 250"]
+    browser.assert_quiet()

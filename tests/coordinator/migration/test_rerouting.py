@@ -1,0 +1,74 @@
+"""What a move does to a job's addresses."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+
+import pytest
+
+from cw_snapshot.coordinator.migration.rerouting import Rerouting
+from cw_snapshot.coordinator.operations.placement import OldTree, place
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+
+NODES = {f"n{n}": {"eth0": [f"10.0.0.{n}"], "docker0": ["172.17.0.1"]} for n in range(1, 8)}
+JOB = ClusterJob("job", 1, ["n1", "n2", "n4"], [], "")
+
+
+def tcp(local: str, remote: str = "") -> dict[str, str]:
+    return {
+        "kind": "tcp",
+        "state": "established" if remote else "listening",
+        "local": local,
+        "remote": remote,
+    }
+
+
+def moved(*moves: tuple[str, str]) -> ClusterJob:
+    job = JOB
+    for old, new in moves:
+        job = Rerouting(job, {old: new}, NODES).job_after({job.nodes.index(old): [tcp(":::80")]})
+    return job
+
+
+def test_a_listener_is_followed_until_it_is_home() -> None:
+    away = ("n2", "n3"), ("n3", "n5")
+    assert moved(*away).redirects == [["tcp", f"10.0.0.{n}", 80, "10.0.0.5"] for n in (2, 3)]
+    assert not moved(*away).former_addresses, "the source stays reachable"
+    assert moved(*away, ("n5", "n2")) == JOB
+
+
+def test_a_port_means_the_first_tree_that_had_it_even_after_a_restore() -> None:
+    job = moved(("n2", "n3"), ("n4", "n2"))
+    old = [OldTree(node, NODES[node], []) for node in job.nodes]
+    leads = place(old, ["n5", "n6", "n7"], NODES).after_moves(asdict(job)).leads
+    assert (leads["tcp 10.0.0.2 80"], leads["tcp 10.0.0.4 80"]) == ("10.0.0.6", "10.0.0.7")
+
+
+def test_each_tree_hears_of_its_own_nodes_connections() -> None:
+    move, sockets = Rerouting(JOB, {"n2": "n3"}, NODES), {1: [tcp("10.0.0.2:5", "10.0.0.1:80")]}
+    found = [move.routes(tree, sockets)["connections"] for tree in range(3)]
+    assert found == [[["tcp", "10.0.0.1", 80, "10.0.0.2", 5]], [], []]
+
+
+@pytest.mark.parametrize(
+    ("local", "remote", "codes"),
+    [
+        ("10.0.0.2:5", "10.0.0.1:9", []),
+        ("10.0.0.2:5", "10.0.0.2:80", []),
+        ("127.0.0.1:5", "127.0.0.1:80", []),
+        ("10.0.0.2:5", "10.0.0.2:9", ["tcp-outside"]),
+        ("127.0.0.1:5", "127.0.0.1:9", ["tcp-outside"]),
+        ("10.0.0.2:5", "192.0.2.1:80", ["tcp-outside"]),
+        ("fe80::2:5", "fe80::1:80", ["no-such-address"]),
+    ],
+)
+def test_connections_that_cannot_move(local: str, remote: str, codes: list[str]) -> None:
+    found = Rerouting(JOB, {"n2": "n3"}, NODES).findings({1: [tcp(":::80"), tcp(local, remote)]})
+    assert [finding.code for finding in found] == codes
+
+
+def test_a_former_node_gets_its_address_back() -> None:
+    job = replace(JOB, former_addresses={"10.0.0.3": "10.0.0.1", "10.0.0.6": "10.0.0.2"})
+    move = Rerouting(job, {"n2": "n3"}, NODES)
+    assert move.job_after({1: []}).former_addresses == {"10.0.0.6": "10.0.0.3"}
+    assert [finding.code for finding in move.findings({1: []})] == ["former-node"]

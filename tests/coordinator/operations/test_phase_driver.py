@@ -1,0 +1,156 @@
+"""An operation is led through its phases: who is told what, when it ends, and what the pause costs."""
+
+from __future__ import annotations
+
+import gc
+import json
+import queue
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+
+from cw_snapshot.coordinator.operations.phase_driver import Conductor
+from cw_snapshot.coordinator.protocol.barrier import TAKE, Barrier, Outcome, Phase
+from cw_snapshot.coordinator.protocol.transport import Arrived, Ended
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
+from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
+from cw_snapshot.coordinator.signals import InterruptedBySignalError, interruptible
+from cw_snapshot.errors import InternalError
+
+EPOCH = 7
+NODES = ("n1", "n2")
+PAUSE = (Phase.STOP, Phase.SKELETON, Phase.SHADOW, Phase.GO)
+
+Answer = Callable[[str, Phase], list[wire.Vote | Ended]]
+
+
+def yes(node: str, phase: Phase) -> list[wire.Vote | Ended]:
+    return [wire.Vote(epoch=EPOCH, phase=phase.value, yes=True, json=json.dumps({"by": node}))]
+
+
+def no(phase: Phase, why: str) -> wire.Vote:
+    document = json.dumps(error_document(InternalError(what=why)))
+    return wire.Vote(epoch=EPOCH, phase=phase.value, yes=False, json=document)
+
+
+class Links:
+    """Nodes that answer at once; the real ones are in `tests/lab`."""
+
+    def __init__(self, answer: Answer = yes) -> None:
+        self.inbox: queue.Queue[Arrived] = queue.Queue()
+        self.told: list[Phase] = []
+        self.collecting: dict[Phase, bool] = {}
+        self._answer = answer
+
+    def tell(self, phase: Phase) -> None:
+        self.told.append(phase)
+        self.collecting[phase] = gc.isenabled()
+        if phase is not Phase.ABORT:
+            for node in NODES:
+                for what in self._answer(node, phase):
+                    self.inbox.put(Arrived(node, what if isinstance(what, Ended) else answer_of(what, node)))
+
+    def close(self) -> None:
+        for node in NODES:
+            self.inbox.put(Arrived(node, Ended(None)))
+
+
+def lead(links: Links, seconds: float = 5.0) -> tuple[Conductor, Barrier]:
+    barrier = Barrier(EPOCH, NODES, TAKE)
+    limits = dict.fromkeys(TAKE, timedelta(seconds=seconds))
+    conductor = Conductor(barrier, links, limits, lambda *_: None)  # type: ignore[arg-type]
+    return conductor, barrier
+
+
+@pytest.fixture(autouse=True)
+def collecting() -> Iterator[None]:
+    """Every operation leaves collection on, however it ended."""
+    assert gc.isenabled()
+    yield
+    assert gc.isenabled()
+
+
+def test_all_phases_in_order_and_what_each_node_told() -> None:
+    links = Links()
+    conductor, barrier = lead(links)
+    result = conductor.run()
+    assert tuple(links.told) == TAKE
+    assert barrier.outcome is Outcome.DONE
+    assert result.facts[Phase.SHADOW] == {"n1": {"by": "n1"}, "n2": {"by": "n2"}}
+    assert list(result.times) == [phase.value for phase in TAKE]
+    assert conductor.settle(timedelta(seconds=5)) == frozenset()
+
+
+def test_nothing_is_collected_in_the_pause() -> None:
+    links = Links()
+    lead(links)[0].run()
+    assert links.collecting == {phase: phase not in PAUSE for phase in TAKE}
+
+
+@pytest.mark.parametrize("phase", TAKE, ids=str)
+def test_a_no_ends_it_for_all(phase: Phase) -> None:
+    def refuse(node: str, told: Phase) -> list[wire.Vote | Ended]:
+        return [no(told, "here it can't be done")] if (node, told) == ("n2", phase) else yes(node, told)
+
+    links = Links(refuse)
+    conductor, barrier = lead(links)
+    result = conductor.run()
+    assert links.told[-2:] == [phase, Phase.ABORT]
+    assert list(result.errors) == ["n2"]
+    assert "here it can't be done" in barrier.why[0]
+
+
+def test_a_node_that_says_nothing_is_named() -> None:
+    silent = Links(lambda node, phase: [] if (node, phase) == ("n2", Phase.SHADOW) else yes(node, phase))
+    conductor, barrier = lead(silent, seconds=0.05)
+    conductor.run()
+    assert silent.told[-1] is Phase.ABORT
+    assert barrier.outcome is Outcome.ABORTED
+    assert barrier.why == ["no answer to shadow from n2 within 0.05 s"]
+
+
+def test_a_stream_that_broke_leaves_its_node_unsure() -> None:
+    broken = InternalError(what="the stream broke")
+
+    def die(node: str, phase: Phase) -> list[wire.Vote | Ended]:
+        return [Ended(broken)] if (node, phase) == ("n1", Phase.STOP) else yes(node, phase)
+
+    links = Links(die)
+    conductor, _ = lead(links)
+    assert conductor.run().errors == {"n1": broken}
+    assert links.told[-1] is Phase.ABORT
+    assert conductor.settle(timedelta(seconds=5)) == {"n1"}
+
+
+@pytest.mark.parametrize("error", [InterruptedBySignalError(name="SIGTERM"), KeyError("a fault")], ids=repr)
+def test_what_ends_the_coordinator_lets_every_node_go(error: Exception) -> None:
+    def before(phase: Phase) -> None:
+        if phase is Phase.SHADOW:
+            raise error
+
+    links = Links()
+    conductor, barrier = lead(links)
+    with suppress(KeyError):  # a signal is one of the ends in good order, a fault is not hidden
+        conductor.run(before)
+    assert links.told == [Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.ABORT]
+    assert barrier.outcome is Outcome.ABORTED
+
+
+def test_a_signal_whose_error_was_swallowed_still_aborts() -> None:
+    """Python drops an exception that is raised in a finalizer, and later signals are ignored."""
+
+    def before(phase: Phase) -> None:
+        if phase is Phase.STOP:
+            with suppress(InterruptedBySignalError):
+                signal.raise_signal(signal.SIGTERM)
+
+    conductor, barrier = lead(links := Links())
+    with interruptible():
+        assert "SIGTERM" in str(conductor.run(before).raised)
+    assert Phase.STOP not in links.told
+    assert barrier.outcome is not Outcome.DONE
+    assert lead(Links())[0].run().raised is None

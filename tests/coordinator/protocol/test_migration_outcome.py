@@ -1,0 +1,51 @@
+"""Asking for a verdict, and the ledger behind the answer."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from cw_snapshot.coordinator.node.migration.watchdog import MoveWatch
+from cw_snapshot.coordinator.protocol import migration_outcome
+from cw_snapshot.coordinator.protocol.migration_outcome import Decider, Verdict
+from cw_snapshot.coordinator.records.jobs.decision_log import Ledger
+
+KEY, PATIENT, BRIEF = "ab" * 32, timedelta(seconds=30), timedelta(seconds=0.1)
+
+
+@pytest.fixture
+def decider(tmp_path):
+    Ledger(tmp_path).open("op", KEY)
+    link = socket.socket(type=socket.SOCK_DGRAM)
+    link.bind(("127.0.0.1", 0))
+    threading.Thread(target=MoveWatch(tmp_path)._answer, args=(link,), daemon=True).start()
+    return Decider("n3", f"127.0.0.1:{link.getsockname()[1]}", KEY)
+
+
+def test_asking_before_the_verdict_calls_the_move_off(tmp_path, decider):
+    assert decider.verdict("op", PATIENT) is Verdict.ENDED
+    assert Ledger(tmp_path).write("op", Verdict.WENT) is Verdict.ENDED
+
+
+def test_only_a_signed_question_decides(tmp_path, decider):
+    assert replace(decider, key="cd" * 32).verdict("op", BRIEF) is None
+    assert decider.verdict("../op", BRIEF) is None
+    assert decider.answers("op", PATIENT)
+    assert Ledger(tmp_path).write("op", Verdict.WENT) is Verdict.WENT
+    assert decider.verdict("op", PATIENT) is Verdict.WENT
+
+
+@settings(max_examples=200, deadline=None, derandomize=True)
+@given(st.integers(0, 90), st.integers(0, 90), st.binary(max_size=8))
+def test_damaged_questions_get_no_answer(begin, length, instead):
+    whole = migration_outcome._signed(KEY, "op", "settle")
+    question = whole[:begin] + instead + whole[begin + length :]
+    assert bool(migration_outcome.answer(question, lambda _: KEY, lambda _: Verdict.WENT)) == (
+        question == whole
+    )

@@ -1,0 +1,30 @@
+from __future__ import annotations
+
+import pytest
+
+from cw_snapshot.coordinator.records.jobs.standbys import Standby, Target
+from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
+
+
+def standby(tree, trees=2, owner="uid:1"):
+    return Standby("job", tree, trees, "n1", Target(Placeholder(1, 1), owner, None))
+
+
+def test_strangers_do_not_disturb():
+    lead, other = standby(0), standby(1)
+    assert gather(lead, [standby(0, owner="uid:2"), other, lead]) == [lead, other]
+
+
+@pytest.mark.parametrize(
+    ("others", "why"),
+    [
+        ([standby(1, owner="uid:2")], "rank 1 has no containers"),
+        ([standby(0), standby(1)], "rank 0 has 2 containers"),
+        ([standby(1, trees=3)], "rank 1 has --nnodes 3"),
+    ],
+)
+def test_incomplete(others, why):
+    with pytest.raises(ContainersIncompleteError) as raised:
+        gather(standby(0), [standby(0), *others])
+    assert raised.value.evidence == [why]

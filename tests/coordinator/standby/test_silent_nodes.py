@@ -1,0 +1,93 @@
+"""A node that is slow is never taken for one that is dead."""
+
+from __future__ import annotations
+
+import os
+import signal
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from cw_snapshot.coordinator.cluster import jobs
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, NodesMayRunJobError, refuse_if_running
+from cw_snapshot.coordinator.node.jobs.start import StartRequest
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.local import tree_store
+from cw_snapshot.coordinator.resume.supervised_cluster import OnNodes
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.standby import peers
+from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
+from tests.coordinator.records.test_index import on_nodes, record_of
+from tests.loopback import agent_on_loopback
+
+
+def test_only_a_lasting_lack_of_any_sign_counts_as_death() -> None:
+    silence = SilentNodes(15)
+    signs = {
+        "slow": ProbeResult.LISTENS,
+        "host": ProbeResult.REFUSES,
+        "other": ProbeResult.REFUSES,
+        "gone": ProbeResult.NONE,
+    }
+
+    def doubted(now: float, **changed: ProbeResult) -> list[str]:
+        return [line.partition(":")[0] for line in silence.doubts(signs | changed, ["host", "gone"], now)]
+
+    assert doubted(0) == doubted(14) == list(signs)
+    assert doubted(15) == doubted(9999) == ["slow", "host"]
+    doubted(10_000, gone=ProbeResult.LISTENS)
+    assert "gone" in doubted(10_001)
+
+
+@pytest.mark.root
+def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The job runs on n1, and we have no record of that."""
+    store = tree_store(lasting / "n1", 0)
+    (lasting / "n1").mkdir(0o700)
+    store.save(record_of(store, "job", runs=True))
+    with agent_on_loopback(lasting, lasting / "n1") as (file, agent), monkeypatch.context() as short:
+        cluster, settings = Cluster.load(file), Settings(lasting / "n2", cluster=file)
+        records = JobRecords(settings.state_dir)
+        caller = SimpleNamespace(job="job", node="n2", settings=settings, records=records)
+        requeued = OnNodes(StartRequest("job", ["x"], {}), None, settings, None, cluster, ["n2"], print, True)
+        for name in ("_LAST_WORD", "CALL"):
+            short.setattr(jobs, name, timedelta(seconds=0.2))
+        short.setattr(deadlines, "SLOW_NODE", timedelta())
+
+        os.kill(agent.pid, signal.SIGSTOP)
+        os.waitid(os.P_PID, agent.pid, os.WSTOPPED)
+        for ask in (
+            lambda: refuse_if_running("job", [], cluster),
+            lambda: peers.look_around(caller, SilentNodes(0)),
+            requeued.refuse_if_running,
+        ):
+            with pytest.raises(NodesMayRunJobError, match="n1: it is up, and its agent is slow"):
+                ask()
+        assert not refuse_if_running("job", ["n1"], cluster, ["n1"]).nodes
+        assert not refuse_if_running("job", [], cluster, patient=False).nodes
+        with pytest.raises(NodesMayRunJobError):
+            refuse_if_running("job", ["n1"], cluster, patient=False)
+
+        # It answers, but too late for the first question.
+        short.undo()
+        probe = jobs.probe
+        short.setattr(jobs, "_LAST_WORD", timedelta(seconds=0.2))
+        short.setattr(jobs, "probe", lambda at: os.kill(agent.pid, signal.SIGCONT) or probe(at))
+        with pytest.raises(ClusterJobRunsError):
+            refuse_if_running("job", [], cluster)
+
+        agent.kill()
+        agent.wait()
+        short.setattr(peers, "open_repository", lambda _: SimpleNamespace(list_snapshots=lambda _: []))
+        assert peers.look_around(caller, SilentNodes(0)) == ([], ["n1"])
+        records.cluster.save(on_nodes("job"))
+        with pytest.raises(NodesMayRunJobError, match="n1: it is up without an agent"):
+            peers.look_around(caller, SilentNodes(0))
+        (marks := settings.state_dir / "node-states").mkdir()
+        (marks / "n1.fenced").touch()
+        assert peers.look_around(caller, SilentNodes(999)) == ([], ["n1"])

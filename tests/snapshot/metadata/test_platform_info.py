@@ -1,0 +1,69 @@
+"""What a snapshot of another machine is refused for."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.snapshot.containers import namespaces
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.findings import Severity
+from cw_snapshot.snapshot.metadata.platform_info import differences, facts, instructions_in
+
+
+def criu(*version: int) -> Criu:
+    return Criu(Path("criu"), version, Path())
+
+
+@pytest.mark.parametrize(
+    ("made_by", "here", "refused"),
+    [
+        ((4, 1, 1), (4, 1, 1), False),
+        ((4, 1, 1), (4, 2), False),
+        ((4, 2, 1), (4, 2), False),
+        ((4, 2), (4, 1, 1), True),
+        ((5, 0), (4, 9), True),
+    ],
+)
+def test_images_of_a_newer_criu_are_refused(
+    made_by: tuple[int, ...], here: tuple[int, ...], refused: bool
+) -> None:
+    found = differences(facts(criu(*made_by)), criu(*here))
+    assert [f.severity for f in found if f.code == "criu-older"] == [Severity.REFUSAL] * refused
+
+
+@pytest.mark.parametrize(
+    ("recorded", "inside", "refused"),
+    [
+        ({"container": "another root"}, False, True),
+        ({"container": "another root"}, True, False),
+        ({"container": namespaces.root_identity()}, False, False),
+        ({}, False, False),  # of a host, or of an older version
+    ],
+)
+def test_a_container_s_job_is_refused_on_a_host(
+    monkeypatch: pytest.MonkeyPatch, recorded: dict[str, str], inside: bool, refused: bool
+) -> None:
+    then = facts(criu(4, 2))
+    then.pop("container", None)
+    monkeypatch.setattr(namespaces, "inside", lambda: inside)
+    assert ("container" in [f.code for f in differences(then | recorded, criu(4, 2))]) == refused
+
+
+@pytest.mark.parametrize(
+    ("recorded", "code"),
+    [
+        ({"machine": "riscv64", "instructions": ["zba"], "page_size": "8192"}, "machine"),
+        ({"page_size": "8192"}, "page-size"),
+        ({"sve_bits": "2048"}, "cpu-features"),
+    ],
+)
+def test_another_kind_of_machine_is_refused_for_one_reason(recorded: dict[str, object], code: str) -> None:
+    found = differences(facts(criu(4, 2)) | recorded, criu(4, 2))
+    assert [(f.code, f.severity) for f in found if f.code != "cap-sys-time"] == [(code, Severity.REFUSAL)]
+
+
+def test_instructions_of_both_architectures() -> None:
+    assert instructions_in("processor\t: 0\nflags\t\t: fpu avx2 hypervisor\n") == {"avx2"}
+    assert instructions_in("processor\t: 0\nFeatures\t: fp evtstrm sve2 paca\n") == {"fp", "sve2", "paca"}

@@ -1,0 +1,96 @@
+"""Which jobs would lose their net plugin, or connect late, after a take."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from cw_snapshot.snapshot.gpu.environment import for_snapshots
+from cw_snapshot.snapshot.network.nccl.control import Status
+from cw_snapshot.snapshot.preflight.gpu import nccl_findings, nccl_settings
+
+MAPS = """import mmap, sys
+kept = [mmap.mmap(file.fileno(), 0) for file in [open(name, "r+b") for name in sys.argv[1:]]]
+print(flush=True), sys.stdin.read()"""
+NAMED = {"NCCL_NET_PLUGIN": "ofi"}
+
+
+@contextmanager
+def rank(folder: Path, release: str, plugin: str, variables: dict[str, str]) -> Iterator[Status]:
+    """A process that has these files mapped, and its status as an older library gives it."""
+    files = [folder / name for name in ("libnccl.so.2", plugin) if name]
+    for file in files:
+        file.write_text(f"\0NCCL version {release}+cuda12.4\0")
+    command, pipe = [sys.executable, "-IS", "-c", MAPS, *map(str, files)], subprocess.PIPE
+    with subprocess.Popen(command, env=variables, stdin=pipe, stdout=pipe) as process:
+        assert process.stdout and process.stdout.readline()
+        yield {"pid": process.pid, "verbs": False, "refusals": [], "comms": [{"size": 2}]}
+
+
+def codes(status: Status) -> list[str]:
+    return [finding.code for finding in nccl_findings.before([], [status])]
+
+
+@pytest.mark.parametrize(
+    ("release", "plugin", "variables", "lost"),
+    [
+        ("2.29.7", "libnccl-net-ofi.so", NAMED, True),
+        ("2.28.3", "own.so.1", {"NCCL_NET_PLUGIN": "none.so,/opt/own.so"}, True),
+        ("2.29.7", "libnccl-net-ofi.so", NAMED | {"NCCL_NET_PLUGIN_REF_COUNT": "0"}, True),
+        ("2.27.7", "libnccl-net-ofi.so", NAMED | {"NCCL_NET_PLUGIN_REF_COUNT": "0"}, True),
+        ("2.29.7", "libnccl-net-ofi.so", NAMED | for_snapshots("job", 0, {}), False),
+        ("2.27.7", "libnccl-net-ofi.so", NAMED, False),
+        ("2.30.3", "libnccl-net-ofi.so", NAMED, False),
+        ("2.29.7", "", NAMED, False),
+        ("2.29.7", "libnccl-net.so", {}, False),
+        ("2.29.7", "libnccl-net.so", {"NCCL_NET_PLUGIN": "libnccl-net.so"}, False),
+        ("2.29.7", "libnccl-net-cwsnap.so", {"NCCL_PROFILER_PLUGIN": "libnccl-net-cwsnap.so"}, False),
+    ],
+)
+def test_who_would_lose_a_plugin(
+    tmp_path: Path, release: str, plugin: str, variables: dict[str, str], lost: bool
+) -> None:
+    with rank(tmp_path, release, plugin, variables) as old:
+        number = int("{}{:02}{:02}".format(*map(int, release.split("."))))
+        new = old | {"connects": True, "release": number, "settings": variables}
+        assert ["nccl-plugin" in codes(status) for status in (old, new)] == [lost, lost]
+
+
+def test_a_plugin_that_was_named_after_the_start(tmp_path: Path) -> None:
+    with rank(tmp_path, "2.29.7", "libnccl-net-ofi.so", {}) as old:
+        assert "nccl-plugin" in codes(old)
+        (tmp_path / "libnccl-net.so").symlink_to("libnccl-net-ofi.so")
+        assert "nccl-plugin" not in codes(old)
+        assert "nccl-plugin" in codes(old | {"connects": True, "release": 22907, "settings": NAMED})
+
+
+def test_who_would_connect_late(tmp_path: Path) -> None:
+    with rank(tmp_path, "2.30.7", "", {}) as old:
+        new = old | {"connects": True, "settings": {}}
+        assert codes(old) == codes(new) == ["nccl-connect"]
+        assert not codes(new | {"settings": for_snapshots("job", 0, {})})
+        assert not codes(old | {"comms": [{"size": 1}]})
+
+
+@settings(max_examples=30, deadline=None, derandomize=True, database=None)
+@given(st.binary(max_size=40), st.integers(0, 40))
+def test_the_release_is_found_across_blocks(noise: bytes, back: int) -> None:
+    before = bytes((4 << 20) - back - len(noise)) + noise
+    assert nccl_settings.release_in(io.BytesIO(before)) == 0
+    assert nccl_settings.release_in(io.BytesIO(before + b"NCCL version 2.29.7+cuda12.4")) == 22907
+
+
+def test_a_start_warns_of_a_plugin_that_may_be_lost() -> None:
+    assert [one.code for one in nccl_settings.at_a_start(NAMED | {"NCCL_NET_PLUGIN_REF_COUNT": "0"})] == [
+        "nccl-plugin"
+    ]
+    for healthy in ({}, {"NCCL_NET_PLUGIN": "none"}, NAMED | for_snapshots("job", 0, {})):
+        assert not list(nccl_settings.at_a_start(healthy))

@@ -1,0 +1,55 @@
+"""A head start saves the pour work and never changes its result."""
+
+from __future__ import annotations
+
+import pytest
+from storage_doubles import FaultyBackend, MemoryBackend, PageRecorder, over, pages_of, random_pages, store
+
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import ChunkDamagedError
+from cw_snapshot.storage.pages import PAGE_SIZE
+from cw_snapshot.storage.read import fetch
+from cw_snapshot.storage.read.reader import TreeReader
+
+PAGES = 300
+BYTES = PAGES * PAGE_SIZE
+STREAMS = {"one": [(0, random_pages(PAGES, 1))], "two": [(0, random_pages(PAGES, 2))]}
+
+
+@pytest.mark.parametrize(
+    ("early", "memory", "is_complete"),
+    [("one", BYTES, True), ("one", BYTES - 1, False), ("one", 0, False), ("two", BYTES, False)],
+)
+def test_the_pour_reads_only_what_is_left(
+    backend: MemoryBackend,
+    repository: Repository,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    early: str,
+    memory: int,
+    is_complete: bool,
+) -> None:
+    monkeypatch.setattr(fetch, "BATCH_BYTES", 8 * PAGE_SIZE)
+    calls: list[tuple[str, str]] = []
+    counting = FaultyBackend(backend, before=lambda *call: calls.append(call))
+    tree = TreeReader(over(repository, counting), store(repository, STREAMS))
+    head_start = tree.head_start([early], threads=2, memory=memory)
+    with head_start.paused():
+        sink = PageRecorder()
+    head_start.wait()
+    calls.clear()
+    tree.pour({"one": sink}, threads=2, head_start=head_start)
+    assert sink.pages == pages_of(STREAMS["one"])
+    assert (not calls) == is_complete
+
+
+def test_the_pour_reports_damage(repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
+    tree = TreeReader(repository, store(repository, STREAMS))
+    intact = fetch.chunk_id
+    monkeypatch.setattr(fetch, "chunk_id", lambda data, key: intact(data[1:], key))
+    head_start = tree.head_start(["one"], threads=1, memory=BYTES)
+    head_start.wait()
+    sink = PageRecorder()
+    with pytest.raises(ChunkDamagedError):
+        tree.pour({"one": sink}, threads=1, head_start=head_start)
+    assert not sink.pages

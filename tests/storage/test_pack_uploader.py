@@ -1,0 +1,201 @@
+"""What lies where in packs, and what happens while they wait for the store."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from storage_doubles import (
+    MIB,
+    SMALL_CHUNKS,
+    SMALL_SIZES,
+    FaultyBackend,
+    MemoryBackend,
+    Pieces,
+    PieceSource,
+    pages_of,
+    pour,
+    random_pages,
+    store,
+    writer,
+)
+from storage_strategies import pieces
+
+from cw_snapshot.storage.backends.layout import pack_name
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.format.packs import Frame, PackBuilder, read_footer
+from cw_snapshot.storage.interfaces import Claim
+from cw_snapshot.storage.pages import PAGE_SIZE
+from cw_snapshot.storage.pipeline import Monitor, Pool
+from cw_snapshot.storage.read.bytes_streams import BytesSource
+from cw_snapshot.storage.read.reader import TreeReader
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.pack_uploader import LanePacks
+from cw_snapshot.storage.write.writer import WriterSizes, share_memory
+
+
+def test_packs_wait_while_the_uploaders_are_busy(backend: MemoryBackend) -> None:
+    entered, go_on = threading.Event(), threading.Event()
+
+    def hold(verb: str, name: str) -> None:
+        entered.set()
+        assert go_on.wait(60)
+
+    monitor = Monitor()
+    buffers = Pool(monitor, lambda: np.empty(MIB, np.uint8), 3)
+    sealer = Sealer("0" * 32, None)
+    lanes = LanePacks(
+        monitor, FaultyBackend(backend, hold), buffers, sealer, target=1, max_entries=8, uploaders=1
+    )
+    frame = Frame(b"i" * 32, 0, PAGE_SIZE, bytes(PAGE_SIZE))
+    lanes.append("lane", [frame])  # one frame fills a pack
+    assert entered.wait(60)
+    assert not lanes.waiting
+    lanes.append("lane", [frame])
+    assert lanes.waiting
+    go_on.set()
+    lanes.finish()
+    assert not lanes.waiting
+
+
+def test_no_pack_is_stored_before_its_last_frame_is_in_it(
+    backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is sealed when there is no more room, and filled after that."""
+    stored = threading.Event()
+    fill = PackBuilder.fill
+
+    def slow(self: PackBuilder, at: int, frame: Frame) -> None:
+        assert not stored.wait(0.2), "the longer, the surer an error would be seen"
+        fill(self, at, frame)
+
+    monkeypatch.setattr(PackBuilder, "fill", slow)
+    monitor = Monitor()
+    buffers = Pool(monitor, lambda: np.empty(MIB, np.uint8), 2)
+    watched = FaultyBackend(backend, lambda verb, name: stored.set())
+    sealer = Sealer("0" * 32, None)
+    lanes = LanePacks(monitor, watched, buffers, sealer, target=1, max_entries=8, uploaders=1)
+    data = random_pages(1)
+    lanes.append("lane", [Frame(b"i" * 32, 0, PAGE_SIZE, data)])
+    (pack,) = lanes.finish()
+    assert data in backend.objects[pack_name(pack.digest)]
+
+
+def test_who_waits_for_the_store_compresses_more(
+    repository: Repository, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stored = []
+    for waiting in (False, True):
+        monkeypatch.setattr(LanePacks, "waiting", waiting)
+        with writer(repository, broker=LocalBroker(ChunkIndex([]))) as tree:
+            tree.add_stream("text", BytesSource(Path(inspect.__file__).read_bytes()), "lane")
+            tree.finish({})
+            stored.append(tree.stats.stored_bytes)
+    assert stored[1] < stored[0]
+
+
+# --- order in packs ---------------------------------------------------------------------------
+
+
+def test_packs_keep_the_order_of_the_addresses(
+    repository: Repository, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Whatever order the workers finish in: a restore should read packs from front to back."""
+    rng = np.random.default_rng(0)
+    append = LanePacks.append
+
+    class Jumbling(LocalBroker):
+        def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:
+            time.sleep(float(rng.uniform(0, 0.01)))
+            return super().claim(ids)
+
+    def hesitating(self: LanePacks, lane: str, frames: list[Frame]) -> None:
+        time.sleep(float(rng.uniform(0, 0.01)))
+        append(self, lane, frames)
+
+    monkeypatch.setattr(LanePacks, "append", hesitating)
+    data = random_pages(600)
+    broker = Jumbling(ChunkIndex([]))
+    sizes = WriterSizes(read_unit=8 * PAGE_SIZE, pack_target=4 * MIB, pack_entries=1024)
+    ref = store(repository, {"mem": [(0, data)]}, threads=4, broker=broker, sizes=sizes, memory=16 * MIB)
+    name = backend.only("packs/")
+    footer = read_footer(backend, name, len(backend.objects[name]), repository.sealer)
+    order = [entry["id"].tobytes() for entry in footer.entries]
+    tree = TreeReader(repository, ref)
+    numbers = tree.streams["mem"].extents["chunk"].tolist()
+    assert numbers == list(range(len(order)))
+    assert order == [row.tobytes() for row in tree._manifest.chunks]
+
+
+@given(pieces(), st.floats(0, 1))
+def test_reading_may_begin_anywhere(stream: Pieces, begin: float) -> None:
+    repository = Repository.init(MemoryBackend(), chunker=SMALL_CHUNKS)
+    with writer(repository) as tree:
+        tree.add_stream("mem", PieceSource(stream), "lane", begin=begin)
+        ref = tree.finish({})
+    starts = TreeReader(repository, ref).streams["mem"].extents["start"]
+    assert (np.diff(starts) > 0).all()
+    assert pour(repository, ref)["mem"].pages == pages_of(stream)
+
+
+def test_what_is_read_first_lies_first_in_the_pack(repository: Repository, backend: MemoryBackend) -> None:
+    with writer(repository, sizes=WriterSizes(read_unit=8 * PAGE_SIZE), memory=256 * MIB) as tree:
+        tree.add_stream("mem", PieceSource([(0, random_pages(100))]), "lane", begin=0.5)
+        ref = tree.finish({})
+    name = backend.only("packs/")
+    footer = read_footer(backend, name, len(backend.objects[name]), repository.sealer)
+    order = [entry["id"].tobytes() for entry in footer.entries]
+    reader = TreeReader(repository, ref)
+    extents = reader.streams["mem"].extents
+    half = int(np.searchsorted(extents["start"], 50 * PAGE_SIZE))
+    assert extents["start"][half] == 50 * PAGE_SIZE
+    ids = [row.tobytes() for row in reader._manifest.chunks]
+    assert order == ids[half:] + ids[:half]
+
+
+def test_lanes_do_not_share_packs(repository: Repository, backend: MemoryBackend) -> None:
+    streams = {"one": [(0, random_pages(100, 1))], "two": [(0, random_pages(100, 2))]}
+    ref = store(repository, streams)
+    tree = TreeReader(repository, ref)
+    of_stream = {
+        name: {tree._manifest.chunks[n].tobytes() for n in stream.extents["chunk"].tolist()}
+        for name, stream in tree.streams.items()
+    }
+    for name in backend.names("packs/"):
+        entries = read_footer(backend, name, len(backend.objects[name]), repository.sealer).entries
+        ids = {entry["id"].tobytes() for entry in entries}
+        assert ids <= of_stream["one"] or ids <= of_stream["two"]
+
+
+def test_more_lanes_than_buffers(repository: Repository) -> None:
+    """Packs get smaller; nothing stands still."""
+    streams = {f"lane/{n}": [(0, random_pages(40, n))] for n in range(20)}
+    budget = 1536 << 10
+    assert share_memory(budget, SMALL_SIZES, SMALL_CHUNKS, 3).packs == 2
+    errors: list[BaseException] = []
+    with writer(repository, memory=budget, threads=3) as tree:
+
+        def add(name: str) -> None:
+            try:
+                tree.add_stream(name, PieceSource(streams[name]), lane=name)
+            except BaseException as error:
+                errors.append(error)
+
+        threads = [threading.Thread(target=add, args=(name,)) for name in streams]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join(30)
+        assert not errors
+        ref = tree.finish({})
+    for name, sink in pour(repository, ref).items():
+        assert sink.pages == pages_of(streams[name])
